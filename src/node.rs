@@ -24,7 +24,7 @@ use starling_cluster::{
     supervise::{Policy, SuperviseError},
 };
 use starling_engine::{LoadError, LoadedModel};
-use starling_gateway::{Backend, GatewayConfig};
+use starling_gateway::{Backend, GatewayConfig, Limits};
 use starling_ids::EndpointName;
 use starling_kv::{
     tier::{DiskOptions, TierOptions},
@@ -335,14 +335,14 @@ async fn start_http(
         if api { Arc::new(ClusterBackend { client, mesh: of }) } else { Arc::new(NodeBackend { mesh: of, ready }) };
     let drain_ms_max = u64::try_from(config.drain.as_millis()).unwrap_or(u64::MAX);
     let settings = GatewayConfig::default();
-    let connections_max = open_files::connections_max(settings.connections_max);
+    let connections_max = open_files::connections_max(config.limits.connections_max);
     let api_keys = config.api_keys_file.as_deref().map(api_keys::read).transpose()?.unwrap_or_default();
     let session_header = config.session_header.clone();
     let (tool_parser, reasoning_parser) = (config.tool_parser, config.reasoning_parser);
     let settings = GatewayConfig {
         http,
         drain_ms_max,
-        connections_max,
+        limits: Limits { connections_max, ..config.limits },
         api_keys,
         session_header,
         tool_parser,

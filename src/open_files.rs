@@ -26,9 +26,13 @@ pub(crate) fn connections_max(wanted: usize) -> usize {
     connections
 }
 
-/// Three quarters of the limit at most; no limit gives all.
+/// At most two thirds of what an idle node leaves free. With the gateway's headroom for new connections, clients
+/// hold up to three quarters.
 fn share(wanted: usize, limit: Option<u64>) -> usize {
-    let share = limit.map_or(usize::MAX, |limit| usize::try_from(limit / 4 * 3).unwrap_or(usize::MAX));
+    const IDLE_NODE_FILES: u64 = 32;
+    let share = limit.map_or(usize::MAX, |limit| {
+        usize::try_from(limit.saturating_sub(IDLE_NODE_FILES) / 3 * 2).unwrap_or(usize::MAX)
+    });
     wanted.min(share).max(1)
 }
 
@@ -41,7 +45,7 @@ mod tests {
         raise();
         let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
         assert_eq!(current, maximum);
-        assert_eq!(share(8_192, Some(1_024)), 768);
+        assert_eq!(share(8_192, Some(1_024)), 660);
         assert_eq!(share(8_192, Some(1 << 20)), 8_192);
         assert_eq!(share(8_192, None), 8_192);
         assert_eq!(share(8_192, Some(0)), 1);

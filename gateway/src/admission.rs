@@ -12,18 +12,23 @@ use std::{
     time::Instant,
 };
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 
 use crate::{
+    Limits,
     error::HttpFault,
     metrics::{GatewayMetrics, Outcome, Route},
+    quota::{Quota, Reservation, Resource, Tenant},
 };
+
+/// Memory that comes with a permit, so that small requests are served even when large ones exhaust the budget.
+const BYTES_PER_PERMIT: usize = 16 << 10;
 
 /// The counts of one gateway.
 #[derive(Debug)]
 pub(crate) struct Admission {
-    permits: Arc<Semaphore>,
-    limit: usize,
+    permits: Arc<Quota>,
+    memory: Arc<Quota>,
     in_flight: watch::Sender<usize>,
     draining: AtomicBool,
     pub(crate) metrics: GatewayMetrics,
@@ -34,17 +39,18 @@ pub(crate) struct Admission {
 pub(crate) struct Ticket {
     admission: Arc<Admission>,
     route: Route,
-    permit: Option<OwnedSemaphorePermit>,
+    permit: Option<Reservation>,
+    memory: Option<Reservation>,
+    memory_bytes: usize,
     verdict: Option<Outcome>,
     since: Instant,
 }
 
 impl Admission {
-    /// At most `limit` requests at once.
-    pub(crate) fn new(limit: usize) -> Arc<Self> {
+    pub(crate) fn new(limits: &Limits) -> Arc<Self> {
         Arc::new(Self {
-            permits: Arc::new(Semaphore::new(limit)),
-            limit,
+            permits: Quota::new(Resource { capacity: limits.requests_max, unit: "requests", flag: "requests-max" }),
+            memory: Quota::new(Resource { capacity: limits.request_memory, unit: "bytes", flag: "request-memory" }),
             in_flight: watch::Sender::new(0),
             draining: AtomicBool::new(false),
             metrics: GatewayMetrics::new(),
@@ -55,7 +61,15 @@ impl Admission {
     pub(crate) fn arrive(self: &Arc<Self>, route: Route) -> Ticket {
         self.in_flight.send_modify(|count| *count += 1);
         self.metrics.in_flight.increment(1.0);
-        Ticket { admission: self.clone(), route, permit: None, verdict: None, since: Instant::now() }
+        Ticket {
+            admission: self.clone(),
+            route,
+            permit: None,
+            memory: None,
+            memory_bytes: 0,
+            verdict: None,
+            since: Instant::now(),
+        }
     }
 
     /// From now on nobody is admitted; who is here may finish.
@@ -82,20 +96,56 @@ impl Admission {
     /// Permits not taken.
     #[cfg(test)]
     pub(crate) fn permits_free(&self) -> usize {
-        self.permits.available_permits()
+        self.permits.available()
+    }
+
+    /// Unreserved bytes of the memory budget.
+    #[cfg(test)]
+    pub(crate) fn memory_free(&self) -> usize {
+        self.memory.available()
     }
 }
 
 impl Ticket {
-    /// Takes a permit, or says at once that there is none.
-    pub(crate) fn admit(&mut self) -> Result<(), HttpFault> {
+    /// Takes a permit from the tenant's share. Never waits.
+    pub(crate) fn admit(&mut self, tenant: &Tenant) -> Result<(), HttpFault> {
         if self.admission.is_draining() {
             return Err(HttpFault::Draining);
         }
-        let full = |_| HttpFault::Full { limit: self.admission.limit };
-        self.permit = Some(self.admission.permits.clone().try_acquire_owned().map_err(full)?);
+        self.memory = Some(self.admission.memory.reserve(tenant, 0)?);
+        self.permit = Some(self.admission.permits.reserve(tenant, 1)?);
         self.admission.metrics.permits.increment(1.0);
         Ok(())
+    }
+
+    /// The tenant of an admitted request.
+    pub(crate) fn tenant(&self) -> Option<&Tenant> {
+        self.permit.as_ref().map(Reservation::tenant)
+    }
+
+    /// The bytes currently accounted to the request.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// Accounts `bytes` to the request, replacing the previous amount.
+    pub(crate) fn set_memory(&mut self, bytes: usize) -> Result<(), HttpFault> {
+        if let Some(memory) = &mut self.memory {
+            // Rounding down leaves the first unit free and keeps most calls off the quota's lock.
+            memory.resize(bytes - bytes % BYTES_PER_PERMIT)?;
+        }
+        self.memory_bytes = bytes;
+        Ok(())
+    }
+
+    /// Accounts `bytes` more to the request.
+    pub(crate) fn add_memory(&mut self, bytes: usize) -> Result<(), HttpFault> {
+        self.set_memory(self.memory_bytes + bytes)
+    }
+
+    /// Detaches the memory reservation, for a buffer that outlives the request.
+    pub(crate) fn take_memory(&mut self) -> Option<Reservation> {
+        self.memory.take()
     }
 
     /// Says how the request ended.

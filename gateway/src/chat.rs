@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use axum::{Extension, body::Body, extract::State, response::Response};
+use bytes::BytesMut;
 use hyper::{Request, header::HeaderValue};
 use starling_actors::{
     engine::{Guide, ModelCard},
@@ -13,7 +14,7 @@ use crate::{
     ParserChoice,
     admission::Ticket,
     caller::{Who, header_priority},
-    context::{App, Names, buffer, unix_s},
+    context::{App, Names, unix_s},
     error::Fault,
     manner::{Manner, RECEIPT},
     metrics::Route,
@@ -36,6 +37,8 @@ use crate::{
 };
 
 const ORIGIN: PromptOrigin = PromptOrigin { param: "messages" };
+/// Roughly how much faster a byte is serialized than tokenized; scales the size of a tokenizer pool job.
+const SERIALIZE_SPEEDUP: usize = 32;
 
 /// Answers one conversation.
 pub(crate) async fn chat(
@@ -70,16 +73,19 @@ async fn prepare(app: &App, ticket: &mut Ticket, request: Request<Body>) -> Resu
     let caller = app.authorize(request.headers())?;
     let urgency = header_priority(request.headers())?;
     let manner = app.manner(request.headers(), &caller)?;
-    ticket.admit()?;
-    let body = app.body(request).await?;
+    app.admit(ticket, &caller, &request)?;
+    let body = app.body(ticket, request).await?;
     let bytes = body.len();
-    let ChatRequest { messages, mut tools, variables, mut params } =
-        app.models.compute(bytes, move || ChatRequest::parse(&body)).await??;
+    let limits = app.config.limits.request;
+    let parsed = app.pool.run(ticket.tenant(), bytes, move || ChatRequest::parse(&body, &limits)).await??;
+    ticket.set_memory(parsed.heap_bytes().max(bytes))?;
+    let ChatRequest { messages, mut tools, variables, mut params } = parsed;
     let who = caller.asks(urgency, params.priority)?;
     let card = app.card_in_reach(&params.model).await?;
     let model = app.models.get(&*app.backend, &card).await?;
     params.drawing = params.drawing.or(model.drawing());
     let tokenizing = model.clone();
+    let context = card.context_length as usize;
     let now = unix_s().cast_signed();
     let format = app.config.tool_parser.resolve(model.tool_format());
     if format.is_none() && !tools.offered.is_empty() && app.config.tool_parser != ParserChoice::None {
@@ -88,12 +94,16 @@ async fn prepare(app: &App, ticket: &mut Ticket, request: Request<Body>) -> Resu
     let shown = std::mem::take(&mut tools.shown);
     let conversation = Conversation { messages, tools: shown, variables };
     let told = format.unwrap_or(ToolFormat::Hermes);
-    let prompt = app.models.compute(bytes, move || tokenizing.chat(conversation, told, now)).await??;
+    let cost = if model.has_expensive_template() { usize::MAX } else { bytes };
+    let prompt =
+        app.pool.run(ticket.tenant(), cost, move || tokenizing.chat(conversation, told, now, context)).await??;
     let reasoning = app.config.reasoning_parser.resolve(model.reasoning_format());
     let reasoning = reasoning.map(|format| ReasoningRules { format, begun: format.begun_by(&prompt.end) });
     // One that never learnt to call tools would call them until its budget is used up, once it has to.
     tools.parallel &= tools.forced == Forced::No || model.knows_tools();
+    let tools_bytes = tools.heap_bytes();
     let message = message_rules(format, reasoning, tools, &mut params)?;
+    ticket.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
     let specs = vec![validate::spec(&params, &card, prompt.ids, ORIGIN, rand::random())?];
     let (origin, shape) = (ORIGIN, Shape::Chat);
     Ok(Job { card, model, params, who, manner, specs, origin, shape, message, echo: Vec::new() })
@@ -181,22 +191,33 @@ async fn said(app: &App, names: &Names, ticket: Ticket, job: Job) -> Response {
     match job.params.delivery {
         Delivery::Stream { include_usage } => {
             let writer = ReplyWriter::new(head, run.choices(), include_usage);
-            sse::respond(run, writer, sse::SseOptions { include_usage, keep_alive: app.config.keep_alive(), echo })
+            sse::respond(
+                run,
+                writer,
+                sse::SseOptions { include_usage, keep_alive: app.config.limits.sse_keep_alive, echo },
+            )
         }
-        Delivery::Unary => unary(run, head, echo).await,
+        Delivery::Unary => unary(app, run, head, echo).await,
     }
 }
 
-async fn unary(run: Run, head: ReplyHead, echo: Vec<String>) -> Response {
+async fn unary(app: &App, run: Run, head: ReplyHead, echo: Vec<String>) -> Response {
     let writer = ReplyWriter::new(head, run.choices(), false);
     match run.collect().await {
         Ok(Collected { mut transcript, usage, receipts, ticket }) => {
-            for (answer, prompt) in transcript.answers.iter_mut().zip(echo) {
-                answer.text.insert_str(0, &prompt);
-            }
-            let mut out = buffer();
-            writer.unary(&mut out, &transcript, &usage);
-            let mut response = reply::document(out.freeze(), ticket);
+            let estimate = ticket.memory_bytes();
+            let serialize = move || {
+                for (answer, prompt) in transcript.answers.iter_mut().zip(echo) {
+                    answer.text.insert_str(0, &prompt);
+                }
+                let mut out = BytesMut::with_capacity(estimate);
+                writer.unary(&mut out, &transcript, &usage);
+                out.freeze()
+            };
+            let mut response = match app.pool.run(ticket.tenant(), estimate / SERIALIZE_SPEEDUP, serialize).await {
+                Ok(document) => reply::document(document, ticket),
+                Err(fault) => return reply::refuse(&fault, ticket),
+            };
             // Names of nodes are ASCII, so this cannot fail; a reply without its receipt is still a reply.
             if let Some(value) = receipts.and_then(|line| HeaderValue::try_from(line).ok()) {
                 response.headers_mut().insert(RECEIPT, value);

@@ -1,156 +1,219 @@
-//! Connections: which are taken, how long one may be silent, and what one over the limit still gets.
+//! The accept loop and the lifecycle of an HTTP/1 or HTTP/2 connection.
 //!
-//! A gateway that has all its connections takes [`SPARE_MAX`] more, one request each, and answers them at once: health,
-//! liveness and metrics as ever, 503 to the rest. A health check never waits behind clients.
-//!
-//! Bounds: the places of the settings and [`SPARE_MAX`]; a connection that brings no request within the head time is
-//! closed, whatever else it sent. A client that closes its sending side counts as gone, as in most servers: TCP says no
-//! more than that, and waiting for a write to fail would leave a worker computing for nobody.
+//! The accept loop never waits for a client: at the connection limit it evicts an idle connection (see [`table`]).
+//! A client that closes its sending side counts as disconnected, so its request is cancelled without waiting for a
+//! write to fail.
+
+mod request_body;
+mod table;
+mod write_timeout;
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    io,
+    net::SocketAddr,
+    pin::pin,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use axum::{Router, body::Body};
-use hyper::{Request, body::Incoming};
-use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-    server::conn::auto::Builder,
-    service::TowerToHyperService,
+use hyper::{
+    Request, Response, StatusCode, Version,
+    body::Incoming,
+    header::{CONNECTION, HeaderValue},
+    service::service_fn,
 };
+use hyper_util::{
+    rt::{TokioIo, TokioTimer},
+    server::conn::auto::Builder,
+};
+use rustix::io::Errno;
 use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    net::{TcpListener, TcpSocket, TcpStream},
+    sync::watch,
     task::JoinSet,
 };
 use tower::ServiceExt as _;
 
-/// Connections taken over the limit.
-const SPARE_MAX: usize = 64;
-/// All that one of those gets.
-const SPARE_TIME: Duration = Duration::from_secs(5);
-/// After an `accept` that failed for want of resources.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// An `accept` that goes on failing is told this often.
-const ACCEPT_TOLD_EVERY: Duration = Duration::from_secs(5);
-/// Requests of one HTTP/2 connection at once.
-const H2_STREAMS_MAX: u32 = 256;
+use crate::Limits;
+use request_body::RequestBody;
+pub(crate) use table::OpenRequest;
+use table::{Connection, ConnectionTable, Registration};
+use write_timeout::{MonitoredBody, StreamExecutor, with_write_timeout};
 
-/// The open connections and what a new one needs.
-pub(crate) struct Connections {
-    places: Arc<Semaphore>,
-    spare: Arc<Semaphore>,
-    rules: Rules,
-    /// What a connection over the limit is served.
-    crowded: Router,
-    tasks: JoinSet<()>,
-    told: Option<Instant>,
+/// Deep enough that a burst of connections does not make the kernel drop other clients' handshakes.
+const LISTEN_BACKLOG: u32 = 4096;
+/// Backoff after an `accept` error that eviction cannot resolve.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+/// Minimum interval between warnings about `accept` errors.
+const ACCEPT_WARNING_INTERVAL: Duration = Duration::from_secs(5);
+/// Time for an idle connection to complete a graceful shutdown.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
+/// Interval of the pings that detect a dead HTTP/2 peer.
+const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(30);
+/// Response bytes queued per HTTP/2 stream before backpressure applies.
+const HTTP2_SEND_BUFFER: usize = 32 << 10;
+
+/// Binds a listener with a deep accept queue.
+pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(LISTEN_BACKLOG)
 }
 
-/// What every connection is served with.
-#[derive(Clone)]
-pub(crate) struct Rules {
-    pub(crate) router: Router,
-    /// True when connections shall close.
-    pub(crate) closing: watch::Receiver<bool>,
-    /// Time for a request's head, counted from the end of the request before.
-    pub(crate) head_max: Duration,
-    /// How often an HTTP/2 client is asked whether it is still there.
-    pub(crate) ping_every: Duration,
+/// Owns the tasks of all open connections.
+pub(crate) struct Connections {
+    server: Arc<Server>,
+    table: Arc<ConnectionTable>,
+    tasks: JoinSet<()>,
+    last_warning: Option<Instant>,
+}
+
+/// The state shared by all connection tasks.
+struct Server {
+    router: Router,
+    limits: Limits,
+    builder: Builder<StreamExecutor>,
+    closing: watch::Sender<bool>,
 }
 
 impl Connections {
-    /// None open; at most `most` served by `rules`, and the spare ones by `crowded`.
-    pub(crate) fn new(most: usize, rules: Rules, crowded: Router) -> Self {
-        let (places, spare) = (Arc::new(Semaphore::new(most)), Arc::new(Semaphore::new(SPARE_MAX)));
-        Self { places, spare, rules, crowded, tasks: JoinSet::new(), told: None }
+    pub(crate) fn new(router: Router, limits: Limits) -> Self {
+        let mut builder = Builder::new(StreamExecutor { write_timeout: limits.write_timeout });
+        // `Connection::idle_for` enforces the header timeout for both protocols. With `writev`, hyper holds response
+        // chunks until they are written instead of copying them, which the write timeout relies on.
+        builder.http1().header_read_timeout(None).max_buf_size(limits.header_size_max).writev(true);
+        builder
+            .http2()
+            .timer(TokioTimer::new())
+            .keep_alive_interval(HTTP2_PING_INTERVAL)
+            .max_concurrent_streams(limits.http2_streams_max)
+            .max_header_list_size(limits.header_size_max as u32)
+            .max_send_buf_size(HTTP2_SEND_BUFFER);
+        Self {
+            server: Arc::new(Server { router, limits, builder, closing: watch::Sender::new(false) }),
+            table: ConnectionTable::new(limits.connections_max),
+            tasks: JoinSet::new(),
+            last_warning: None,
+        }
     }
 
-    /// Takes connections, one place each. Never returns by itself.
+    /// Accepts connections until cancelled.
     pub(crate) async fn accept(&mut self, listener: &TcpListener) {
         loop {
-            // Finished tasks are let go as new ones come.
+            let accepted = listener.accept().await;
             while self.tasks.try_join_next().is_some() {}
-            match listener.accept().await {
-                Ok((stream, _)) => self.take(stream).await,
-                Err(error) => {
-                    if self.told.is_none_or(|told| told.elapsed() > ACCEPT_TOLD_EVERY) {
-                        tracing::warn!(%error, "connections cannot be accepted");
-                        self.told = Some(Instant::now());
-                    }
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+            let evicted = match accepted {
+                Ok((stream, _)) => {
+                    self.tasks.spawn(self.server.clone().run(stream, self.table.register()));
+                    self.table.is_over_capacity() && self.table.evict()
                 }
+                Err(error) => self.recover(&error).await,
+            };
+            if evicted {
+                // An evicted task ends at its next poll. Joining a task keeps the number of descriptors bounded.
+                self.tasks.join_next().await;
             }
         }
     }
 
-    async fn take(&mut self, stream: TcpStream) {
-        if let Ok(place) = self.places.clone().try_acquire_owned() {
-            self.tasks.spawn(serve(stream, place, self.rules.clone()));
-            return;
+    /// Handles an `accept` error. Returns whether a connection was evicted to free a file descriptor.
+    async fn recover(&mut self, error: &io::Error) -> bool {
+        if matches!(error.kind(), io::ErrorKind::ConnectionAborted | io::ErrorKind::ConnectionReset) {
+            return false;
         }
-        // Nobody closes the semaphore.
-        let Ok(place) = self.spare.clone().acquire_owned().await else { return };
-        let rules = Rules { router: self.crowded.clone(), head_max: SPARE_TIME, ..self.rules.clone() };
-        let served = tokio::time::timeout(SPARE_TIME, serve(stream, place, rules));
-        self.tasks.spawn(async {
-            let _too_slow = served.await.is_err();
-        });
+        if self.last_warning.is_none_or(|last| last.elapsed() > ACCEPT_WARNING_INTERVAL) {
+            tracing::warn!(%error, "failed to accept a connection");
+            self.last_warning = Some(Instant::now());
+        }
+        let out_of_descriptors = matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE));
+        if out_of_descriptors && self.table.evict() {
+            return true;
+        }
+        // The backoff also gives the newest connections time to send their requests.
+        tokio::time::sleep(ACCEPT_BACKOFF).await;
+        out_of_descriptors && self.table.evict_unauthenticated()
     }
 
-    /// Waits for all to end, and ends those that take longer than `time`.
-    pub(crate) async fn close(mut self, time: Duration) {
+    /// Shuts all connections down gracefully, and aborts those still open after `timeout`.
+    pub(crate) async fn close(mut self, timeout: Duration) {
+        self.server.closing.send_replace(true);
         let all = async { while self.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(time, all).await.is_err() {
+        if tokio::time::timeout(timeout, all).await.is_err() {
             self.tasks.shutdown().await;
         }
     }
 }
 
-async fn serve(stream: TcpStream, place: OwnedSemaphorePermit, rules: Rules) {
-    let Rules { router, mut closing, head_max, ping_every } = rules;
-    if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%error, "a connection keeps its delay");
-    }
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(head_max);
-    builder.http2().timer(TokioTimer::new()).max_concurrent_streams(H2_STREAMS_MAX).keep_alive_interval(ping_every);
-    let begun = Arc::new(AtomicBool::new(false));
-    let begins = begun.clone();
-    let service = TowerToHyperService::new(router.map_request(move |request: Request<Incoming>| {
-        begins.store(true, Ordering::Relaxed);
-        request.map(Body::new)
-    }));
-    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
-    let served = tokio::select! {
-        served = connection.as_mut() => served,
-        () = without_request(head_max, &begun) => return,
-        () = told(&mut closing) => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
+impl Server {
+    async fn run(self: Arc<Self>, stream: TcpStream, registration: Registration) {
+        if let Err(error) = configure_socket(&stream) {
+            tracing::debug!(%error, "failed to set socket options");
         }
-    };
-    if let Err(error) = served {
-        // Clients leave in the middle all the time; what that means for a request is counted there.
-        tracing::debug!(%error, "a connection ended early");
+        let connection = registration.connection();
+        let serve = pin!(self.serve(stream, connection));
+        tokio::select! {
+            biased;
+            () = connection.evicted() => tracing::debug!("evicted an idle connection"),
+            () = with_write_timeout(self.limits.write_timeout, serve) => {}
+        }
     }
-    drop(place);
+
+    async fn serve(self: &Arc<Self>, stream: TcpStream, connection: &Arc<Connection>) {
+        let service = service_fn(|request| self.clone().respond(connection.clone(), request));
+        let mut http = pin!(self.builder.serve_connection(TokioIo::new(stream), service));
+        let mut closing = self.closing.subscribe();
+        tokio::select! {
+            biased;
+            result = http.as_mut() => {
+                if let Err(error) = result {
+                    tracing::debug!(%error, "connection closed with an error");
+                }
+                return;
+            }
+            () = connection.idle_for(self.limits.header_timeout, self.limits.connection_idle_timeout) => {}
+            _ = closing.wait_for(|closing| *closing) => {}
+        }
+        http.as_mut().graceful_shutdown();
+        // A request that raced with the shutdown is served to its end.
+        let grace = async {
+            tokio::time::sleep(SHUTDOWN_GRACE).await;
+            connection.idle_for(SHUTDOWN_GRACE, SHUTDOWN_GRACE).await;
+        };
+        tokio::select! {
+            _ = http => {}
+            () = grace => {}
+        }
+    }
+
+    /// Routes one request. An error resets the HTTP/2 stream.
+    async fn respond(
+        self: Arc<Self>,
+        connection: Arc<Connection>,
+        request: Request<Incoming>,
+    ) -> io::Result<Response<MonitoredBody>> {
+        let open = connection.open_request();
+        let (mut head, body) = request.into_parts();
+        let version = head.version;
+        let body = RequestBody::new(body, &head.headers);
+        head.extensions.insert(open.clone());
+        let Ok(mut response) = self.router.clone().oneshot(Request::from_parts(head, Body::new(body.clone()))).await;
+        if version == Version::HTTP_2 && !open.reserve_stream() {
+            return Err(io::Error::other("too many pending responses to requests without a permit"));
+        }
+        let complete = response.status() != StatusCode::REQUEST_TIMEOUT && body.discard_rest(&self.limits).await;
+        if !complete && version != Version::HTTP_2 {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response.map(|body| MonitoredBody::new(body, open, version)))
+    }
 }
 
-/// Resolves when a connection has been open for `time` and no request had come. The timers of HTTP begin only when the
-/// client has shown which version it speaks.
-async fn without_request(time: Duration, begun: &AtomicBool) {
-    tokio::time::sleep(time).await;
-    if begun.load(Ordering::Relaxed) {
-        std::future::pending::<()>().await;
-    }
-}
-
-/// Resolves when connections shall close; a sender that is gone means the same.
-async fn told(closing: &mut watch::Receiver<bool>) {
-    let _gone = closing.wait_for(|closing| *closing).await.is_err();
+fn configure_socket(stream: &TcpStream) -> io::Result<()> {
+    // Otherwise the kernel queues megabytes for a stalled client, and hides a slow reader's progress until a third
+    // of that queue has drained.
+    #[cfg(target_os = "linux")]
+    socket2::SockRef::from(stream).set_tcp_notsent_lowat(128 << 10)?;
+    stream.set_nodelay(true)
 }

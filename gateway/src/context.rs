@@ -6,12 +6,12 @@ use std::{
 };
 
 use axum::body::Body;
-use bytes::{Bytes, BytesMut};
-use http_body_util::{BodyExt, LengthLimitError, Limited};
+use bytes::BytesMut;
+use http_body_util::BodyExt;
 use hyper::{
     HeaderMap, Request,
     body::Body as _,
-    header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, EXPECT, HeaderValue},
+    header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue},
 };
 use starling_actors::{client::Baggage, engine::ModelCard, generate::GenerateError};
 use starling_ids::{ModelId, RequestId};
@@ -19,19 +19,20 @@ use tokio::sync::Semaphore;
 
 use crate::{
     Backend, GatewayConfig,
-    admission::Admission,
+    admission::{Admission, Ticket},
     caller::Caller,
+    connection::OpenRequest,
     error::{Fault, HttpFault},
     manner::Manner,
+    pool::TokenizerPool,
     prompt::PromptModels,
+    quota::Tenant,
 };
 
 /// The header that names a request, in and out.
 pub(crate) const REQUEST_ID: &str = "x-request-id";
 /// Longest request name that is taken from a client.
 const REQUEST_ID_BYTES_MAX: usize = 128;
-/// What of an over-long body is read and thrown away, so that its sender reads our answer, in body limits.
-const DISCARD_FACTOR: usize = 4;
 
 /// One gateway's parts.
 pub(crate) struct App {
@@ -39,6 +40,7 @@ pub(crate) struct App {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) models: PromptModels,
+    pub(crate) pool: Arc<TokenizerPool>,
     pub(crate) metrics_render: crate::MetricsRender,
     /// Views of the cluster that are being made.
     pub(crate) views: Semaphore,
@@ -160,42 +162,48 @@ impl App {
         ended.unwrap_or(Err(Fault::Generate(GenerateError::Deadline)))
     }
 
-    /// Reads a JSON body within its limits of size and time.
-    pub(crate) async fn body(&self, request: Request<Body>) -> Result<Bytes, HttpFault> {
+    /// Takes a permit for the caller's tenant and protects the request's connection from eviction.
+    pub(crate) fn admit(&self, ticket: &mut Ticket, caller: &Caller, request: &Request<Body>) -> Result<(), HttpFault> {
+        let shared = self.config.api_keys.iter().any(|key| key.caller.tenant != caller.tenant);
+        let share_percent = if shared { self.config.limits.tenant_share_percent } else { 100 };
+        let tenant = Tenant { name: caller.tenant.as_str().into(), share_percent };
+        ticket.admit(&tenant)?;
+        if let Some(open) = request.extensions().get::<Arc<OpenRequest>>() {
+            open.admit(&tenant)?;
+        }
+        Ok(())
+    }
+
+    /// Reads a JSON body within the size limit, the body timeout and the memory budget.
+    ///
+    /// Memory is reserved as data arrives, so a `Content-Length` alone reserves nothing.
+    pub(crate) async fn body(&self, ticket: &mut Ticket, request: Request<Body>) -> Result<Vec<u8>, HttpFault> {
         check_kind(request.headers())?;
-        let limit = self.config.body_bytes_max;
-        let asks_first =
-            request.headers().get(EXPECT).is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"100-continue"));
+        let limit = self.config.limits.body_size_max;
         let mut body = request.into_body();
-        let announced = body.size_hint().lower();
-        if asks_first && announced > limit as u64 {
-            // Nothing was sent yet; reading would ask for it.
+        let expected = body.size_hint().exact().unwrap_or(limit as u64);
+        if expected > limit as u64 {
             return Err(HttpFault::BodyTooLarge { limit });
         }
         let read = async {
-            if announced <= limit as u64 {
-                match Limited::new(&mut body, limit).collect().await {
-                    Ok(whole) => return Ok(whole.to_bytes()),
-                    Err(error) if error.is::<LengthLimitError>() => {}
-                    Err(_) => return Err(HttpFault::BodyBroken),
+            let mut buffer = Vec::new();
+            while let Some(frame) = body.frame().await {
+                let Ok(data) = frame.map_err(|_| HttpFault::BodyBroken)?.into_data() else { continue };
+                let length = buffer.len() + data.len();
+                if length > limit {
+                    return Err(HttpFault::BodyTooLarge { limit });
                 }
+                if length > buffer.capacity() {
+                    let capacity = length.next_power_of_two().min(expected as usize).max(length);
+                    ticket.set_memory(capacity)?;
+                    buffer.reserve_exact(capacity - buffer.len());
+                }
+                buffer.extend_from_slice(&data);
             }
-            discard(&mut body, limit.saturating_mul(DISCARD_FACTOR)).await;
-            Err(HttpFault::BodyTooLarge { limit })
+            Ok(buffer)
         };
-        let time = self.config.receive_max();
-        tokio::time::timeout(time, read).await.unwrap_or(Err(HttpFault::BodyTooSlow(time)))
-    }
-}
-
-/// Reads and forgets what a client still sends, up to `most` bytes.
-async fn discard(body: &mut Body, most: usize) {
-    let mut seen = 0;
-    while seen < most {
-        match body.frame().await {
-            Some(Ok(frame)) => seen += frame.data_ref().map_or(0, Bytes::len),
-            Some(Err(_)) | None => return,
-        }
+        let timeout = self.config.limits.body_timeout;
+        tokio::time::timeout(timeout, read).await.unwrap_or(Err(HttpFault::BodyTooSlow(timeout)))
     }
 }
 

@@ -18,6 +18,7 @@ use crate::{
     manner::ADAPTER,
     openai::{json, validate::ValidateError},
     prompt::PromptError,
+    quota::QuotaError,
     text::FrameFault,
 };
 
@@ -25,13 +26,13 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(crate) enum HttpFault {
     /// The body is over the limit.
-    #[error("the request body is larger than {limit} bytes")]
+    #[error("the request body is larger than {limit} bytes (--body-size-max)")]
     BodyTooLarge {
         /// The limit, decoded bytes.
         limit: usize,
     },
     /// The client went on sending for too long.
-    #[error("the request body did not arrive within {0:?}")]
+    #[error("the request body did not arrive within {0:?} (--body-timeout-secs)")]
     BodyTooSlow(Duration),
     /// The connection broke while the body was read.
     #[error("the request body broke off")]
@@ -80,18 +81,9 @@ pub(crate) enum HttpFault {
         /// What would be right.
         rule: String,
     },
-    /// All permits are taken.
-    #[error("this gateway is at its limit of {limit} requests at once")]
-    Full {
-        /// The limit.
-        limit: usize,
-    },
-    /// All connections are taken.
-    #[error("this gateway is at its limit of {limit} connections at once")]
-    Crowded {
-        /// The limit.
-        limit: usize,
-    },
+    /// A permit, a connection or memory is not available.
+    #[error(transparent)]
+    Quota(#[from] QuotaError),
     /// The gateway is going away.
     #[error("this gateway is shutting down")]
     Draining,
@@ -163,11 +155,13 @@ fn http_row(fault: &HttpFault) -> Row {
         HttpFault::Unauthorized => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
         HttpFault::Forbidden { .. } | HttpFault::MayNotSee => (StatusCode::FORBIDDEN, "missing_scope"),
         HttpFault::Header { .. } => (StatusCode::BAD_REQUEST, "invalid_header"),
-        HttpFault::Full { .. } | HttpFault::Crowded { .. } => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
+        HttpFault::Quota(QuotaError::Exhausted(_)) => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
+        HttpFault::Quota(QuotaError::TenantShare(_)) => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
+        HttpFault::Quota(QuotaError::TooLarge(_)) => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
         HttpFault::Draining => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
     };
-    let passes = matches!(fault, HttpFault::Full { .. } | HttpFault::Crowded { .. } | HttpFault::Draining);
-    let retry = passes.then_some(RETRY_AFTER_DEFAULT);
+    let retryable = matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
+    let retry = retryable.then_some(RETRY_AFTER_DEFAULT);
     (status, code, None, retry)
 }
 
@@ -177,6 +171,8 @@ fn prompt_row(error: &PromptError) -> Row {
         PromptError::NoTemplate => bad("messages", "no_chat_template"),
         PromptError::Refused(_) => bad("messages", "invalid_value"),
         PromptError::UnreadableCalls => bad("tools", "unsupported_value"),
+        PromptError::TooLong { param, .. } => bad(param, "context_length_exceeded"),
+        PromptError::TemplateLimit(_) => bad("messages", "template_limit_exceeded"),
         PromptError::Empty => bad("prompt", "invalid_value"),
         PromptError::Untokenizable(_) => (StatusCode::BAD_REQUEST, "invalid_value", None, None),
         PromptError::Model { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "model_error", None, None),

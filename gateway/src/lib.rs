@@ -21,9 +21,12 @@ mod context;
 mod error;
 #[cfg(test)]
 mod fixtures;
+mod limits;
 mod manner;
 mod metrics;
 mod models;
+mod pool;
+mod quota;
 mod ratelimit;
 mod reply;
 mod run;
@@ -35,4 +38,5 @@ mod tests;
 pub use backend::{Backend, Call, Generation, Readiness, View};
 pub use caller::{ApiKey, Caller, PRIORITY_MAX, PRIORITY_MIN, Scope, Who};
 pub use config::{ConfigError, GatewayConfig, ParserChoice};
+pub use limits::{Limits, RequestLimits};
 pub use server::{DrainReport, Gateway, GatewayError, MetricsRender};

@@ -14,7 +14,7 @@ use hyper::{
     header::{CONTENT_TYPE, HeaderValue},
 };
 
-use crate::{admission::Ticket, error::Fault, metrics::Outcome};
+use crate::{admission::Ticket, error::Fault, metrics::Outcome, quota::Reservation};
 
 /// A document and the ticket of its request.
 struct TicketBody {
@@ -22,9 +22,22 @@ struct TicketBody {
     _ticket: Ticket,
 }
 
+/// Keeps a response accounted to the memory budget until its last byte is written.
+struct AccountedBytes {
+    bytes: Bytes,
+    _memory: Option<Reservation>,
+}
+
+impl AsRef<[u8]> for AccountedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
 /// A good reply.
 pub(crate) fn document(bytes: Bytes, mut ticket: Ticket) -> Response {
     ticket.settle(Outcome::Ok);
+    let bytes = Bytes::from_owner(AccountedBytes { bytes, _memory: ticket.take_memory() });
     with_ticket(StatusCode::OK, bytes, ticket)
 }
 

@@ -27,6 +27,7 @@ use crate::{
     metrics::Outcome,
     openai::{
         guide,
+        response::buffered_bytes,
         validate::{PromptOrigin, name_field},
     },
     text::{Answers, Piece, TextRules, Transcript, Usage},
@@ -204,7 +205,10 @@ impl Run {
         let mut piece = Piece::default();
         loop {
             match std::future::poll_fn(|cx| self.poll_piece(cx, &mut piece)).await {
-                Ok(Some(choice)) => transcript.absorb(choice as usize, &mut piece),
+                Ok(Some(choice)) => match self.ticket.add_memory(buffered_bytes(&piece)) {
+                    Ok(()) => transcript.absorb(choice as usize, &mut piece),
+                    Err(fault) => return Err(RunFault { fault: fault.into(), ticket: self.ticket }),
+                },
                 Ok(None) => {
                     let (usage, receipts) = (self.usage(), self.receipts(RECEIPT_CANDIDATES));
                     return Ok(Collected { transcript, usage, receipts, ticket: self.ticket });

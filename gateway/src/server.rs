@@ -11,29 +11,27 @@ use axum::{
     extract::State,
     middleware::{self, Next},
     response::{IntoResponse, Response},
-    routing::{any, get, post},
+    routing::{get, post},
 };
 use hyper::{
     Request, StatusCode,
-    header::{CONNECTION, CONTENT_TYPE, HeaderValue},
+    header::{CONTENT_TYPE, HeaderValue},
 };
 use thiserror::Error;
-use tokio::{
-    net::TcpListener,
-    sync::{Semaphore, watch},
-};
+use tokio::{net::TcpListener, sync::Semaphore};
 
 use crate::{
     Backend, ConfigError, GatewayConfig, Readiness,
     admission::Admission,
     chat, completions,
-    connection::{Connections, Rules},
+    connection::{self, Connections},
     console,
     context::{App, Names, REQUEST_ID},
     error::{Fault, HttpFault},
     metrics::Route,
     models,
-    prompt::PromptModels,
+    pool::TokenizerPool,
+    prompt::{PromptModels, template::TemplateLimits},
     reply,
 };
 
@@ -86,7 +84,7 @@ impl Gateway {
         config.validate()?;
         let address = config.http;
         let bind = |source| GatewayError::Bind { address, source };
-        let listener = TcpListener::bind(address).await.map_err(bind)?;
+        let listener = connection::listen(address).map_err(bind)?;
         let address = listener.local_addr().map_err(bind)?;
         Ok(Self { listener, address, app: app(config, backend, metrics_render), routes: router })
     }
@@ -111,14 +109,7 @@ impl Gateway {
     /// Serves until `shutdown` resolves, then drains. Returns when the last connection is closed.
     pub async fn serve(self, shutdown: impl Future<Output = ()>) -> DrainReport {
         let Self { listener, app, routes, .. } = self;
-        let (close, closing) = watch::channel(false);
-        let rules = Rules {
-            router: routes(app.clone()),
-            closing,
-            head_max: app.config.head_max(),
-            ping_every: app.config.receive_max(),
-        };
-        let mut connections = Connections::new(app.config.connections_max, rules, crowded_router(app.clone()));
+        let mut connections = Connections::new(routes(app.clone()), app.config.limits);
         tokio::select! {
             () = shutdown => {}
             () = connections.accept(&listener) => {}
@@ -134,8 +125,6 @@ impl Gateway {
         let late = tokio::time::timeout(app.config.drain_max(), drained).await.is_err();
         let cut_off = if late { app.admission.in_flight() } else { 0 };
         drop(listener);
-        // Nobody listening any more is as good: then there is no connection left.
-        close.send_replace(true);
         connections.close(if late { Duration::ZERO } else { CLOSE_MAX }).await;
         DrainReport { cut_off }
     }
@@ -159,11 +148,11 @@ async fn warm(app: &App) {
 
 /// The parts of a gateway, without a socket.
 pub(crate) fn app(config: GatewayConfig, backend: Arc<dyn Backend>, metrics_render: MetricsRender) -> Arc<App> {
-    let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-    let tasks = if config.tokenizer_tasks == 0 { cores } else { config.tokenizer_tasks };
+    let pool = Arc::new(TokenizerPool::new(config.limits.tokenizer_threads));
     Arc::new(App {
-        admission: Admission::new(config.permits_max),
-        models: PromptModels::new(tasks),
+        admission: Admission::new(&config.limits),
+        models: PromptModels::new(pool.clone(), TemplateLimits::from(&config.limits)),
+        pool,
         config,
         backend,
         metrics_render,
@@ -184,20 +173,6 @@ pub(crate) fn router(app: Arc<App>) -> Router {
 /// The routes of a node without the gateway role.
 fn admin_router(app: Arc<App>) -> Router {
     with_admin(Router::new(), app)
-}
-
-/// What a connection over the limit is served; it closes after one request.
-fn crowded_router(app: Arc<App>) -> Router {
-    let router = with_admin(Router::new().route("/v1/{*path}", any(crowded)), app);
-    router.layer(middleware::map_response(async |mut response: Response| {
-        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-        response
-    }))
-}
-
-async fn crowded(State(app): State<Arc<App>>) -> Response {
-    let ticket = app.admission.arrive(Route::Unknown);
-    reply::refuse(&Fault::Http(HttpFault::Crowded { limit: app.config.connections_max }), ticket)
 }
 
 fn with_admin(routes: Router<Arc<App>>, app: Arc<App>) -> Router {

@@ -6,6 +6,7 @@ mod client;
 mod connections;
 mod console;
 mod drain;
+mod isolation;
 mod limits;
 mod malformed;
 mod manner;

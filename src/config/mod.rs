@@ -24,7 +24,7 @@ use starling_engine::{
     simulated::{Timing, faults::Fault},
 };
 use starling_gateway::{
-    ParserChoice,
+    Limits, ParserChoice,
     text::{reasoning::ReasoningFormat, tools::ToolFormat},
 };
 use starling_ids::{ModelId, NodeId};
@@ -190,6 +190,8 @@ pub struct Config {
     pub tool_parser: ParserChoice<ToolFormat>,
     /// What parts thoughts from answers.
     pub reasoning_parser: ParserChoice<ReasoningFormat>,
+    /// The gateway's resource limits.
+    pub limits: Limits,
     /// Who waits at the router, and for how long.
     pub queue: QueueConfig,
     /// How its planner plans.
@@ -277,6 +279,7 @@ impl Config {
             session_header: read.session_header()?,
             tool_parser: read.parsed("tool-parser")?.unwrap_or_default(),
             reasoning_parser: read.parsed("reasoning-parser")?.unwrap_or_default(),
+            limits: read.limits()?,
             queue: read.queue()?,
             planner: read.planner()?,
             spread: read.spread()?,
@@ -415,6 +418,14 @@ mod tests {
             assert!(error.contains(text) && error.contains("ORG/NAME"), "{error}");
         }
         assert!(typed(false, &[("hub-endpoint", "huggingface.co")]).unwrap_err().to_string().contains("hub-endpoint"));
+    }
+
+    #[test]
+    fn gateway_limits_are_settings_with_the_library_defaults() {
+        assert_eq!(typed(false, &[("engine", "simulated")]).unwrap().limits, Limits::default());
+        let flags = [("engine", "simulated"), ("request-memory", "1GiB"), ("write-timeout-secs", "5")];
+        let expected = Limits { request_memory: 1 << 30, write_timeout: Duration::from_secs(5), ..Limits::default() };
+        assert_eq!(typed(false, &flags).unwrap().limits, expected);
     }
 
     #[test]

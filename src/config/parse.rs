@@ -29,6 +29,7 @@ use starling_engine::{
     sidecar::{Dialect, ServerOptions},
     simulated::Timing,
 };
+use starling_gateway::{Limits, RequestLimits};
 use starling_kv::transport::TransportKind;
 
 /// Reads typed values out of the layers.
@@ -171,6 +172,34 @@ impl Reader<'_> {
             Some("tcp") => Ok(Some(TransportKind::Tcp)),
             _ => Err(self.wrong("kv-transport")),
         }
+    }
+
+    /// The gateway's resource limits.
+    pub(super) fn limits(&self) -> Result<Limits, ConfigError> {
+        let seconds = |name| self.number(name, 1..=3_600).map(Duration::from_secs);
+        Ok(Limits {
+            requests_max: narrow(self.number("requests-max", 1..=1_000_000)?),
+            connections_max: narrow(self.number("connections-max", 1..=1_000_000)?),
+            request_memory: narrow(self.bytes("request-memory", 1 << 20..=1 << 40)?),
+            tenant_share_percent: narrow(self.number("tenant-share-percent", 1..=100)?),
+            tokenizer_threads: narrow(self.number("tokenizer-threads", 0..=1_024)?),
+            http2_streams_max: narrow(self.number("http2-streams-max", 1..=65_536)?),
+            header_size_max: narrow(self.bytes("header-size-max", 8 << 10..=1 << 20)?),
+            body_size_max: narrow(self.bytes("body-size-max", 1 << 10..=64 << 20)?),
+            template_fuel: self.number("template-fuel", 10_000..=10_000_000_000)?,
+            header_timeout: seconds("header-timeout-secs")?,
+            connection_idle_timeout: seconds("connection-idle-timeout-secs")?,
+            body_timeout: seconds("body-timeout-secs")?,
+            write_timeout: seconds("write-timeout-secs")?,
+            sse_keep_alive: seconds("sse-keep-alive-secs")?,
+            request: RequestLimits {
+                json_values_max: narrow(self.number("json-values-max", 64..=10_000_000)?),
+                messages_max: narrow(self.number("messages-max", 1..=1_000_000)?),
+                tools_max: narrow(self.number("tools-max", 0..=65_536)?),
+                prompts_max: narrow(self.number("prompts-max", 1..=4_096)?),
+                choices_max: narrow(self.number("choices-max", 16..=65_536)?),
+            },
+        })
     }
 
     /// Who waits at the router.

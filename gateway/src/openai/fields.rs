@@ -3,7 +3,10 @@
 
 use serde_json::{Map, Value};
 
-use crate::openai::validate::ValidateError;
+use crate::openai::{
+    parse::{Document, Node, ValueBudget},
+    validate::ValidateError,
+};
 
 /// The fields of one object that have not been read yet.
 #[derive(Debug)]
@@ -11,6 +14,8 @@ pub struct Fields {
     /// The object's own name with its dot, empty at the top.
     path: String,
     map: Map<String, Value>,
+    /// See [`Document::prompt`].
+    prompt: Option<Node>,
 }
 
 type Read<T> = Result<Option<T>, ValidateError>;
@@ -19,28 +24,30 @@ impl Fields {
     /// The fields of `value`, which must be an object; `param` names it.
     pub fn of(param: &str, value: Value) -> Result<Self, ValidateError> {
         match value {
-            Value::Object(map) if param.is_empty() => Ok(Self { path: String::new(), map }),
-            Value::Object(map) => Ok(Self { path: format!("{param}."), map }),
+            Value::Object(map) if param.is_empty() => Ok(Self { path: String::new(), map, prompt: None }),
+            Value::Object(map) => Ok(Self { path: format!("{param}."), map, prompt: None }),
             other => Err(wrong(param, "an object", &other)),
         }
     }
 
     /// The body of a request. A body that is not JSON is refused with the place, and the field around it.
-    pub fn parse(body: &[u8]) -> Result<Self, ValidateError> {
-        if let Err(error) = std::str::from_utf8(body) {
+    pub fn parse(body: &[u8], budget: &ValueBudget) -> Result<Self, ValidateError> {
+        let text = std::str::from_utf8(body).map_err(|error| {
             let at = error.valid_up_to();
             let reason = format!("it is not UTF-8 at byte {at}");
-            return Err(ValidateError::Json { reason, param: field_around(&body[..at]) });
-        }
-        match serde_json::from_slice::<Value>(body) {
-            Ok(value @ Value::Object(_)) => Self::of("", value),
-            Ok(other) => {
+            ValidateError::Json { reason, param: field_around(&body[..at]) }
+        })?;
+        match budget.parse_body(text) {
+            Ok(Document { root: Value::Object(map), prompt }) => Ok(Self { path: String::new(), map, prompt }),
+            Ok(Document { root: other, .. }) => {
                 let reason = format!("it must be an object, not {}", kind(&other));
                 Err(ValidateError::Json { reason, param: None })
             }
             Err(error) => {
                 let at = offset(body, error.line(), error.column());
-                Err(ValidateError::Json { reason: error.to_string(), param: field_around(&body[..at]) })
+                let param = field_around(&body[..at]);
+                budget.check(param.as_deref())?;
+                Err(ValidateError::Json { reason: error.to_string(), param })
             }
         }
     }
@@ -54,6 +61,14 @@ impl Fields {
     /// Any value.
     pub fn take(&mut self, field: &str) -> Option<Value> {
         self.map.shift_remove(field).filter(|value| !value.is_null())
+    }
+
+    /// The field `prompt` of a request body.
+    pub fn prompt(&mut self) -> Option<Node> {
+        match self.take("prompt")? {
+            Value::Array(_) => self.prompt.take(),
+            other => Some(Node::Value(other)),
+        }
     }
 
     /// A string.
@@ -260,7 +275,7 @@ mod tests {
             (b"{", None),
         ];
         for (body, param) in cases {
-            let error = Fields::parse(body).expect_err("refused");
+            let error = Fields::parse(body, &ValueBudget::new(100)).expect_err("refused");
             assert_eq!((error.code(), error.param()), ("invalid_json", param), "{error}");
         }
     }

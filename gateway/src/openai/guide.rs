@@ -12,11 +12,14 @@ use starling_actors::{
 
 use crate::openai::{
     fields::{Fields, wrong},
+    parse::ValueBudget,
     validate::ValidateError,
 };
 
 /// Longest name of a schema, in letters.
 const NAME_MAX: usize = 64;
+/// More JSON values than fit in the largest schema that workers accept.
+const SCHEMA_VALUES_MAX: usize = 32 << 10;
 
 /// What a field asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -142,9 +145,10 @@ fn one(fields: &mut Fields, short: &str, (field, kind): (&'static str, Kind)) ->
 fn schema_of(schema: Value, field: &'static str) -> Result<Guide, ValidateError> {
     match schema {
         Value::Object(_) | Value::Bool(_) => Ok(Guide::Schema(schema.to_string())),
-        Value::String(text) => match serde_json::from_str(&text) {
-            Ok(schema @ (Value::Object(_) | Value::Bool(_))) => Ok(Guide::Schema(schema.to_string())),
-            _ => Err(ValidateError::value(field, "must be a JSON schema, or its text")),
+        Value::String(text) => match ValueBudget::new(SCHEMA_VALUES_MAX).parse_nested(field, &text) {
+            Ok(Some(schema @ (Value::Object(_) | Value::Bool(_)))) => Ok(Guide::Schema(schema.to_string())),
+            Err(_) => Err(ValidateError::value(field, format!("may hold at most {SCHEMA_VALUES_MAX} JSON values"))),
+            Ok(_) => Err(ValidateError::value(field, "must be a JSON schema, or its text")),
         },
         other => Err(wrong(field, "a JSON schema", &other)),
     }

@@ -43,6 +43,17 @@ pub fn string(out: &mut BytesMut, text: &str) {
     out.extend_from_slice(b"\"");
 }
 
+/// The length of `text` once escaped, without quotes.
+#[must_use]
+pub fn escaped_len(text: &str) -> usize {
+    let length = |byte: u8| match ESCAPES[byte as usize] {
+        0 => 1,
+        b'u' => 6,
+        _ => 2,
+    };
+    text.bytes().map(length).sum()
+}
+
 /// A whole number.
 pub fn integer(out: &mut BytesMut, value: u64) {
     let mut digits = [0; 20];

@@ -4,34 +4,35 @@ use serde_json::{Map, Value};
 
 use crate::openai::{
     fields::{Fields, wrong},
-    validate::{MESSAGES_MAX, NAME_BYTES_MAX, ValidateError},
+    parse::ValueBudget,
+    validate::{NAME_BYTES_MAX, ValidateError},
 };
 
 const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
 
 /// Checks `messages` and returns one object per turn with `role`, `content` (text or null) and, where they were
 /// given, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`. Nothing else survives, nothing is dropped.
-pub fn read(value: Option<Value>) -> Result<Vec<Value>, ValidateError> {
+pub fn read(value: Option<Value>, max: usize, budget: &ValueBudget) -> Result<Vec<Value>, ValidateError> {
     let items = match value {
         None => return Err(ValidateError::Missing("messages".into())),
         Some(Value::Array(items)) => items,
         Some(other) => return Err(wrong("messages", "a list", &other)),
     };
-    if items.is_empty() || items.len() > MESSAGES_MAX {
-        let rule = format!("must hold 1 to {MESSAGES_MAX} messages, not {}", items.len());
+    if items.is_empty() || items.len() > max {
+        let rule = format!("must hold 1 to {max} messages (--messages-max), not {}", items.len());
         return Err(ValidateError::value("messages", rule));
     }
-    items.into_iter().enumerate().map(|(index, item)| message(&format!("messages[{index}]"), item)).collect()
+    items.into_iter().enumerate().map(|(index, item)| message(&format!("messages[{index}]"), item, budget)).collect()
 }
 
-fn message(param: &str, item: Value) -> Result<Value, ValidateError> {
+fn message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value, ValidateError> {
     let mut fields = Fields::of(param, item)?;
     let role = fields.string("role")?.ok_or_else(|| ValidateError::Missing(fields.name("role")))?;
     if !ROLES.contains(&role.as_str()) {
         return Err(ValidateError::value(fields.name("role"), format!("must be one of {}", ROLES.join(", "))));
     }
     let content = content(&mut fields)?;
-    let tool_calls = tool_calls(&mut fields)?;
+    let tool_calls = tool_calls(&mut fields, budget)?;
     if tool_calls.is_some() && role != "assistant" {
         return Err(ValidateError::value(fields.name("tool_calls"), "belongs to the role assistant only"));
     }
@@ -91,7 +92,7 @@ fn content(fields: &mut Fields) -> Result<Option<String>, ValidateError> {
 
 /// The calls of an assistant turn. Arguments that are a JSON object are handed on as one, which is what
 /// templates expect; an empty text is an empty object; any other text stays as it is.
-fn tool_calls(fields: &mut Fields) -> Result<Option<Value>, ValidateError> {
+fn tool_calls(fields: &mut Fields, budget: &ValueBudget) -> Result<Option<Value>, ValidateError> {
     let param = fields.name("tool_calls");
     let Some(items) = fields.list("tool_calls")? else { return Ok(None) };
     if items.is_empty() {
@@ -109,8 +110,8 @@ fn tool_calls(fields: &mut Fields) -> Result<Option<Value>, ValidateError> {
         let arguments = match function.string("arguments")? {
             None => Value::Object(Map::new()),
             Some(text) if text.trim().is_empty() => Value::Object(Map::new()),
-            Some(text) => match serde_json::from_str::<Value>(&text) {
-                Ok(object @ Value::Object(_)) => object,
+            Some(text) => match budget.parse_nested(&function.name("arguments"), &text)? {
+                Some(object @ Value::Object(_)) => object,
                 _ => Value::String(text),
             },
         };
@@ -143,6 +144,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    fn read(value: Option<Value>) -> Result<Vec<Value>, ValidateError> {
+        super::read(value, 16, &ValueBudget::new(100))
+    }
 
     #[test]
     fn req_02_no_messages_is_the_clients_fault_by_name() {

@@ -4,6 +4,7 @@ pub mod fields;
 pub mod guide;
 pub mod json;
 pub mod messages;
+pub mod parse;
 pub mod request;
 pub mod response;
 pub mod tools;

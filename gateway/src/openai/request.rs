@@ -1,18 +1,20 @@
 //! The two completion requests, read into types. Every field is used, or refused by its name.
 
 use serde_json::Value;
-use starling_actors::engine::Drawing;
+use starling_actors::engine::{Drawing, Guide};
 use starling_ids::TokenId;
 
+use crate::RequestLimits;
 use crate::caller::{PRIORITY_MAX, PRIORITY_MIN};
 use crate::openai::{
     fields::{Fields, integer_of, number_of, wrong},
     guide::{self, Asked},
     messages::{self, short_string},
+    parse::{Node, ValueBudget, heap_bytes},
     tools::{self, Tools},
     validate::{
-        ANSWERS_MAX, CHOICES_MAX, LOGIT_BIAS_MAX, PROMPTS_MAX, STOP_BYTES_MAX, STOP_TOKENS_MAX, STOPS_MAX,
-        TOP_LOGPROBS_MAX, UNSUPPORTED, ValidateError,
+        CHOICES_MAX, LOGIT_BIAS_MAX, STOP_BYTES_MAX, STOP_TOKENS_MAX, STOPS_MAX, TOP_LOGPROBS_MAX, UNSUPPORTED,
+        ValidateError,
     },
 };
 
@@ -114,12 +116,35 @@ pub struct CompletionRequest {
     pub params: Params,
 }
 
+impl Params {
+    /// Estimates the memory held while the choices for one prompt of `prompt_tokens` are generated.
+    #[must_use]
+    pub fn generation_bytes(&self, prompt_tokens: usize) -> usize {
+        /// Detokenizer and stream state.
+        const CHOICE_BYTES: usize = 2 << 10;
+        let guide = match self.guide.as_ref().map(|asked| &asked.guide) {
+            None | Some(Guide::Object) => 0,
+            Some(Guide::Schema(text) | Guide::Regex(text) | Guide::Grammar(text)) => text.len(),
+            Some(Guide::Choice(texts)) => texts.iter().map(|text| size_of::<String>() + text.len()).sum(),
+        };
+        let choices = self.choices as usize * CHOICE_BYTES;
+        prompt_tokens * size_of::<TokenId>() + size_of_val(self.logit_bias.as_slice()) + guide + choices
+    }
+}
+
 impl ChatRequest {
+    /// Estimates the heap memory of the conversation.
+    #[must_use]
+    pub fn heap_bytes(&self) -> usize {
+        self.messages.iter().map(heap_bytes).sum::<usize>() + self.tools.heap_bytes() + heap_bytes(&self.variables)
+    }
+
     /// Reads a body.
-    pub fn parse(body: &[u8]) -> Result<Self, ValidateError> {
-        let mut fields = Fields::parse(body)?;
+    pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
+        let values = ValueBudget::new(limits.json_values_max);
+        let mut fields = Fields::parse(body, &values)?;
         let model = model(&mut fields)?;
-        let turns = messages::read(fields.take("messages"))?;
+        let turns = messages::read(fields.take("messages"), limits.messages_max, &values)?;
         let budget = budget(&mut fields, "max_tokens")?;
         // The newer name wins when both are there.
         let budget = self::budget(&mut fields, "max_completion_tokens")?.or(budget);
@@ -130,7 +155,7 @@ impl ChatRequest {
         }
         let logprobs = wanted.then_some(top.unwrap_or(0) as u8);
         chat_only(&mut fields)?;
-        let tools = tools::read(&mut fields)?;
+        let tools = tools::read(&mut fields, limits.tools_max)?;
         let variables = variables(&mut fields)?;
         let params = shared(&mut fields, model, budget, logprobs)?;
         fields.finish(UNSUPPORTED)?;
@@ -139,11 +164,22 @@ impl ChatRequest {
 }
 
 impl CompletionRequest {
+    /// Estimates the heap memory of the prompts.
+    #[must_use]
+    pub fn heap_bytes(&self) -> usize {
+        let bytes = |prompt: &PromptInput| match prompt {
+            PromptInput::Text(text) => text.len(),
+            PromptInput::Tokens(ids) => size_of_val(ids.as_slice()),
+        };
+        self.prompts.iter().map(bytes).sum()
+    }
+
     /// Reads a body.
-    pub fn parse(body: &[u8]) -> Result<Self, ValidateError> {
-        let mut fields = Fields::parse(body)?;
+    pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
+        let values = ValueBudget::new(limits.json_values_max);
+        let mut fields = Fields::parse(body, &values)?;
         let model = model(&mut fields)?;
-        let prompts = prompts(fields.take("prompt"))?;
+        let prompts = prompts(fields.prompt(), limits.prompts_max)?;
         let budget = budget(&mut fields, "max_tokens")?;
         let logprobs = fields.integer("logprobs", 0, TOP_LOGPROBS_MAX as i64)?.map(|count| count as u8);
         let echo = fields.boolean("echo")?.unwrap_or(false);
@@ -151,10 +187,10 @@ impl CompletionRequest {
             return Err(ValidateError::value("echo", "cannot be combined with `logprobs` on this server"));
         }
         let params = shared(&mut fields, model, budget, logprobs)?;
-        if prompts.len() * params.choices as usize > ANSWERS_MAX {
+        if prompts.len() * params.choices as usize > limits.choices_max {
             return Err(ValidateError::value(
                 "n",
-                format!("asks for more than {ANSWERS_MAX} answers over all prompts"),
+                format!("asks for more than {} choices over all prompts (--choices-max)", limits.choices_max),
             ));
         }
         fields.finish(UNSUPPORTED)?;
@@ -331,28 +367,36 @@ fn tokens(param: &str, items: &[Value]) -> Result<Vec<TokenId>, ValidateError> {
     items.iter().map(|item| integer_of(param, item, 0, i64::from(u32::MAX)).map(|id| id as TokenId)).collect()
 }
 
-fn prompts(value: Option<Value>) -> Result<Vec<PromptInput>, ValidateError> {
-    let items = match value {
-        None => return Err(ValidateError::Missing("prompt".into())),
-        Some(Value::String(text)) => return Ok(vec![PromptInput::Text(text)]),
-        Some(Value::Array(items)) => items,
-        Some(other) => return Err(wrong("prompt", "a string, a list of strings, or token ids", &other)),
-    };
-    match items.first() {
-        None => return Err(ValidateError::value("prompt", "must not be an empty list")),
-        Some(Value::Number(_)) => return Ok(vec![PromptInput::Tokens(tokens("prompt", &items)?)]),
-        Some(_) if items.len() > PROMPTS_MAX => {
-            return Err(ValidateError::value("prompt", format!("may hold at most {PROMPTS_MAX} prompts")));
+fn prompts(node: Option<Node>, max: usize) -> Result<Vec<PromptInput>, ValidateError> {
+    match node {
+        None => Err(ValidateError::Missing("prompt".into())),
+        Some(Node::Value(other)) if !other.is_string() => {
+            Err(wrong("prompt", "a string, a list of strings, or token ids", &other))
         }
-        Some(_) => {}
+        Some(Node::List { ids, rest })
+            if ids.is_empty() && !matches!(rest.first(), None | Some(Node::Value(Value::Number(_)))) =>
+        {
+            if rest.len() > max {
+                return Err(ValidateError::value("prompt", format!("may hold at most {max} prompts (--prompts-max)")));
+            }
+            rest.into_iter().enumerate().map(|(index, node)| prompt(&format!("prompt[{index}]"), node)).collect()
+        }
+        Some(single) => Ok(vec![prompt("prompt", single)?]),
     }
-    let one = |(index, item): (usize, Value)| match item {
-        Value::String(text) => Ok(PromptInput::Text(text)),
-        Value::Array(ids) if !ids.is_empty() => Ok(PromptInput::Tokens(tokens(&format!("prompt[{index}]"), &ids)?)),
-        Value::Array(_) => Err(ValidateError::value(format!("prompt[{index}]"), "must not be an empty list")),
-        other => Err(wrong(&format!("prompt[{index}]"), "a string or a list of token ids", &other)),
-    };
-    items.into_iter().enumerate().map(one).collect()
+}
+
+fn prompt(param: &str, node: Node) -> Result<PromptInput, ValidateError> {
+    match node {
+        Node::Value(Value::String(text)) => Ok(PromptInput::Text(text)),
+        Node::Value(other) => Err(wrong(param, "a string or a list of token ids", &other)),
+        Node::List { mut ids, rest } => {
+            ids.extend(tokens(param, &rest.into_iter().map(Node::into_value).collect::<Vec<_>>())?);
+            if ids.is_empty() {
+                return Err(ValidateError::value(param, "must not be an empty list"));
+            }
+            Ok(PromptInput::Tokens(ids))
+        }
+    }
 }
 
 #[cfg(test)]

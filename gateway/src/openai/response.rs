@@ -293,6 +293,18 @@ impl ReplyWriter {
     }
 }
 
+/// Estimates the memory that `piece` adds to a non-streaming response: its part of the transcript and of the JSON.
+#[must_use]
+pub fn buffered_bytes(piece: &Piece) -> usize {
+    /// One log-probability with its token's text and bytes.
+    const LOGPROB_BYTES: usize = 96;
+    let arguments = piece.calls.iter().map(|call| &call.arguments);
+    let texts = arguments.chain([&piece.text, &piece.reasoning]).map(|text| text.len() + json::escaped_len(text));
+    let entries =
+        piece.entries.iter().map(|entry| size_of::<TokenEntry>() + (1 + entry.token.top.len()) * LOGPROB_BYTES);
+    texts.chain(entries).sum()
+}
+
 /// The beginning of a call with its id and its name, or more of its arguments.
 fn call_delta(out: &mut BytesMut, index: u32, begin: Option<(&str, &str)>, arguments: &str) {
     out.extend_from_slice(br#""delta":{"tool_calls":[{"index":"#);

@@ -8,7 +8,8 @@ use crate::{
     openai::{
         fields::{Fields, wrong},
         messages::short_string,
-        validate::{TOOLS_MAX, ValidateError},
+        parse::heap_bytes,
+        validate::ValidateError,
     },
     text::tools::Tool,
 };
@@ -38,6 +39,13 @@ pub enum Forced {
 }
 
 impl Tools {
+    /// Estimates the heap memory held.
+    #[must_use]
+    pub fn heap_bytes(&self) -> usize {
+        let offered = self.offered.iter().map(|tool| tool.name.len() + heap_bytes(&tool.parameters));
+        offered.chain(self.shown.iter().map(heap_bytes)).sum()
+    }
+
     /// The tools of which one has to be called; none when the model decides.
     #[must_use]
     pub fn forced(&self) -> Vec<&Tool> {
@@ -52,10 +60,13 @@ impl Tools {
 
 /// Reads `tools`, `tool_choice` and `parallel_tool_calls`. A model that may call no tool is shown none: it would write a
 /// call as text.
-pub fn read(fields: &mut Fields) -> Result<Tools, ValidateError> {
+pub fn read(fields: &mut Fields, max: usize) -> Result<Tools, ValidateError> {
     let items = fields.list("tools")?.unwrap_or_default();
-    if items.len() > TOOLS_MAX {
-        return Err(ValidateError::value("tools", format!("may hold at most {TOOLS_MAX} tools, not {}", items.len())));
+    if items.len() > max {
+        return Err(ValidateError::value(
+            "tools",
+            format!("may hold at most {max} tools (--tools-max), not {}", items.len()),
+        ));
     }
     let read = |(index, item)| tool(&format!("tools[{index}]"), item);
     let mut tools = items.into_iter().enumerate().map(read).collect::<Result<Vec<_>, _>>()?;
@@ -144,7 +155,7 @@ mod tests {
 
     fn read(body: Value) -> Result<Tools, ValidateError> {
         let mut fields = Fields::of("", body)?;
-        let tools = super::read(&mut fields)?;
+        let tools = super::read(&mut fields, 16)?;
         fields.finish(&[])?;
         Ok(tools)
     }
@@ -174,7 +185,7 @@ mod tests {
         };
         let cases = [
             (json!({"tools": 5}), "tools"),
-            (json!({"tools": vec![0; TOOLS_MAX + 1]}), "tools"),
+            (json!({"tools": vec![0; 17]}), "tools"),
             (json!({"tools": [{"function": {"name": "f"}}]}), "tools[0].type"),
             (json!({"tools": [{"type": "web_search"}]}), "tools[0].type"),
             (json!({"tools": [{"type": "function"}]}), "tools[0].function"),

@@ -9,14 +9,8 @@ use thiserror::Error;
 
 use crate::openai::request::Params;
 
-/// Most messages of one request.
-pub const MESSAGES_MAX: usize = 4096;
-/// Most prompts of one completions request.
-pub const PROMPTS_MAX: usize = 128;
 /// Most answers to one prompt.
 pub const CHOICES_MAX: u32 = 16;
-/// Most answers of one request, over all prompts.
-pub const ANSWERS_MAX: usize = 256;
 /// Most stop strings.
 pub const STOPS_MAX: usize = 16;
 /// Longest stop string in bytes.
@@ -27,8 +21,6 @@ pub const STOP_TOKENS_MAX: usize = 64;
 pub const LOGIT_BIAS_MAX: usize = 1024;
 /// Most likely tokens reported per position.
 pub const TOP_LOGPROBS_MAX: u64 = 20;
-/// Most tools of one request.
-pub const TOOLS_MAX: usize = 1024;
 /// Longest name, key or salt in bytes.
 pub const NAME_BYTES_MAX: usize = 256;
 
@@ -68,6 +60,14 @@ pub enum ValidateError {
         reason: String,
         /// The field it was in, when there was one.
         param: Option<String>,
+    },
+    /// The body holds more JSON values than the gateway parses.
+    #[error("the request has more than {limit} JSON values (--json-values-max); send fewer messages, tools or fields")]
+    TooManyValues {
+        /// The field in which the limit was reached.
+        param: Option<String>,
+        /// The limit.
+        limit: usize,
     },
     /// A field that must be there is not.
     #[error("`{0}` is required")]
@@ -137,6 +137,7 @@ impl ValidateError {
     pub const fn code(&self) -> &'static str {
         match self {
             Self::Json { .. } => "invalid_json",
+            Self::TooManyValues { .. } => "too_many_values",
             Self::Missing(_) => "missing_required_parameter",
             Self::Type { .. } => "invalid_type",
             Self::Value { .. } => "invalid_value",
@@ -150,7 +151,7 @@ impl ValidateError {
     #[must_use]
     pub fn param(&self) -> Option<&str> {
         match self {
-            Self::Json { param, .. } => param.as_deref(),
+            Self::Json { param, .. } | Self::TooManyValues { param, .. } => param.as_deref(),
             Self::Missing(param) | Self::Unknown(param) => Some(param),
             Self::Type { param, .. } | Self::Value { param, .. } | Self::Unsupported { param, .. } => Some(param),
             Self::Room { param, .. } | Self::Context { param, .. } => Some(param),

@@ -1,4 +1,4 @@
-//! Shell: loaded models by bundle digest, and the bounded pool that tokenizes long prompts.
+//! Shell: loaded models by bundle digest.
 //!
 //! A bundle is fetched and parsed once, however many requests wait for it; a failure is not kept. Models
 //! that nobody serves any more are forgotten by [`PromptModels::retain`].
@@ -8,17 +8,15 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use starling_actors::{engine::ModelCard, generate::GenerateError};
-use tokio::sync::{OnceCell, Semaphore};
+use starling_actors::engine::ModelCard;
+use tokio::sync::OnceCell;
 
 use crate::{
     backend::Backend,
     error::Fault,
-    prompt::{PromptError, PromptModel},
+    pool::TokenizerPool,
+    prompt::{PromptError, PromptModel, template::TemplateLimits},
 };
-
-/// Prompts up to this many bytes are tokenized where they are: moving them would cost more.
-const INLINE_BYTES_MAX: usize = 8 * 1024;
 
 type Slot = Arc<OnceCell<Arc<PromptModel>>>;
 
@@ -26,14 +24,14 @@ type Slot = Arc<OnceCell<Arc<PromptModel>>>;
 #[derive(Debug)]
 pub(crate) struct PromptModels {
     slots: Mutex<HashMap<String, Slot>>,
-    /// One permit per core: tokenizing never takes more threads than that.
-    cores: Arc<Semaphore>,
+    pool: Arc<TokenizerPool>,
+    limits: TemplateLimits,
 }
 
 impl PromptModels {
-    /// Nothing loaded; at most `tasks` prompts are tokenized at once.
-    pub(crate) fn new(tasks: usize) -> Self {
-        Self { slots: Mutex::default(), cores: Arc::new(Semaphore::new(tasks.max(1))) }
+    /// An empty cache that loads models in `pool`.
+    pub(crate) fn new(pool: Arc<TokenizerPool>, limits: TemplateLimits) -> Self {
+        Self { slots: Mutex::default(), pool, limits }
     }
 
     /// The model of a card, loaded when it is asked for first.
@@ -41,7 +39,8 @@ impl PromptModels {
         let slot = self.slot(&card.bundle_digest);
         let load = || async {
             let bundle = backend.bundle(card).await?;
-            let model = self.compute(usize::MAX, move || PromptModel::new(&bundle)).await??;
+            let limits = self.limits;
+            let model = self.pool.run(None, usize::MAX, move || PromptModel::new(&bundle, limits)).await??;
             Ok::<_, Fault>(Arc::new(model))
         };
         slot.get_or_try_init(load).await.cloned()
@@ -50,26 +49,6 @@ impl PromptModels {
     /// Forgets every model whose digest is not among `digests`. Requests that use one keep it.
     pub(crate) fn retain(&self, digests: &HashSet<String>) {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner).retain(|digest, _| digests.contains(digest));
-    }
-
-    /// Runs work on `bytes` of text: in place when they are few, in the pool otherwise.
-    pub(crate) async fn compute<T: Send + 'static>(
-        &self,
-        bytes: usize,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Fault> {
-        if bytes <= INLINE_BYTES_MAX {
-            return Ok(work());
-        }
-        let gone = |what: &str| Fault::Generate(GenerateError::Internal(format!("the tokenizer pool {what}")));
-        let permit = self.cores.clone().acquire_owned().await.map_err(|_| gone("is closed"))?;
-        // The permit goes with the work, which runs to its end even when nobody waits for it any more.
-        let job = tokio::task::spawn_blocking(move || {
-            let done = work();
-            drop(permit);
-            done
-        });
-        job.await.map_err(|_| gone("lost a job"))
     }
 
     fn slot(&self, digest: &str) -> Slot {

@@ -139,12 +139,8 @@ fn write_calls(message: &mut Json, format: ToolFormat) {
 /// Writes a tool's result into a user turn: one for all that follow each other, since turns may have to alternate.
 fn write_result(messages: &mut Vec<Json>, message: &Json) {
     let text = format!("{RESULT}\n{}\n{RESULT_END}", message["content"].as_str().unwrap_or_default());
-    match messages.last_mut() {
-        Some(last)
-            if last["role"] == "user" && last["content"].as_str().is_some_and(|text| text.ends_with(RESULT_END)) =>
-        {
-            last["content"] = format!("{}\n{text}", last["content"].as_str().unwrap_or_default()).into();
-        }
+    match messages.last_mut().filter(|last| last["role"] == "user").map(|last| &mut last["content"]) {
+        Some(Json::String(content)) if content.ends_with(RESULT_END) => content.extend(["\n", &text]),
         _ => messages.push(json!({"role": "user", "content": text})),
     }
 }

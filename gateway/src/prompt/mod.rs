@@ -64,6 +64,17 @@ pub enum PromptError {
          in the text"
     )]
     UnreadableCalls,
+    /// Tokenization stopped early because the prompt is far longer than the context.
+    #[error("this model's context length is {context} tokens; the prompt has more than that, so shorten `{param}`")]
+    TooLong {
+        /// The field that holds the prompt.
+        param: &'static str,
+        /// The model's context length.
+        context: usize,
+    },
+    /// Rendering ran out of fuel or produced too much text.
+    #[error("the model's chat template exceeded its {0}; shorten the conversation or raise the limit")]
+    TemplateLimit(&'static str),
     /// Nothing is left to complete.
     #[error("the prompt is empty")]
     Empty,

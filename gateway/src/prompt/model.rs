@@ -12,11 +12,20 @@ use crate::{
         encoded::Encoded,
         habits::Habits,
         special::{Disguise, Segment, Specials},
-        template::ChatTemplate,
+        template::{ChatTemplate, TemplateLimits},
         words::WordEncoder,
     },
     text::{Decoding, reasoning::ReasoningFormat, tools::ToolFormat},
 };
+
+/// Bytes tokenized at a time by the length check.
+const CHUNK_BYTES: usize = 8 << 10;
+/// Tokens discounted per chunk boundary, since cutting a word can add tokens.
+const CHUNK_SLACK_TOKENS: usize = 16;
+/// Text below this many bytes per token of context skips the length check, so ordinary prompts are tokenized once.
+const UNCHECKED_BYTES_PER_TOKEN: usize = 6;
+/// Text above this size is checked whatever the context length.
+const UNCHECKED_BYTES_MAX: usize = 1 << 20;
 
 /// What a gateway keeps of a model.
 #[derive(Debug)]
@@ -41,7 +50,7 @@ pub struct PromptModel {
 
 impl PromptModel {
     /// Loads a bundle. Takes a good tenth of a second for a usual vocabulary.
-    pub fn new(bundle: &TokenizerBundle) -> Result<Self, PromptError> {
+    pub fn new(bundle: &TokenizerBundle, limits: TemplateLimits) -> Result<Self, PromptError> {
         let bad = |reason: String| PromptError::Model { part: "tokenizer", reason };
         let mut tokenizer: Tokenizer =
             bundle.tokenizer_json.parse().map_err(|error: tokenizers::Error| bad(error.to_string()))?;
@@ -55,7 +64,7 @@ impl PromptModel {
             }
             (true, None) => return Err(bad("it asks for a begin token and names none".into())),
         };
-        let compile = |source: &String| ChatTemplate::new(source, bos_token, bundle.eos_token.as_deref());
+        let compile = |source: &String| ChatTemplate::new(source, bos_token, bundle.eos_token.as_deref(), limits);
         let source = bundle.chat_template.as_ref();
         let template = source.map(compile).transpose()?;
         Ok(Self {
@@ -114,12 +123,13 @@ impl PromptModel {
     /// The prompt of a conversation, up to the opened turn of the assistant.
     ///
     /// `format` is how the model is told to write tool calls when its template does not say. `unix_s` is the time a
-    /// template may show.
+    /// template may show. A prompt far longer than `context` tokens is rejected without being tokenized whole.
     pub fn chat(
         &self,
         mut conversation: Conversation,
         format: ToolFormat,
         unix_s: i64,
+        context: usize,
     ) -> Result<ChatPrompt, PromptError> {
         let (template, habits) = self.template.as_ref().zip(self.habits).ok_or(PromptError::NoTemplate)?;
         if !template.knows_developer() {
@@ -130,11 +140,13 @@ impl PromptModel {
         habits.fit(&mut conversation, format);
         if !conversation.texts().into_iter().any(|texts| self.specials.any_in(texts)) {
             let rendered = template.render(&conversation, unix_s)?;
+            self.check_length("messages", &rendered, &Disguise::default(), context)?;
             return prompt(self.encode_marked(&rendered)?, &rendered);
         }
         let crowded = || PromptError::Refused("they hold every private-use character there is".into());
         let disguise = Disguise::put_on(&self.specials, &mut conversation.texts_mut()).ok_or_else(crowded)?;
         let rendered = template.render(&conversation, unix_s)?;
+        self.check_length("messages", &rendered, &disguise, context)?;
         let mut ids = Vec::new();
         for segment in self.specials.cut(&rendered) {
             match segment {
@@ -146,7 +158,8 @@ impl PromptModel {
     }
 
     /// Token ids of a raw prompt. Whoever writes one writes control tokens too: they are taken as such.
-    pub fn completion(&self, text: &str) -> Result<Vec<TokenId>, PromptError> {
+    pub fn completion(&self, text: &str, context: usize) -> Result<Vec<TokenId>, PromptError> {
+        self.check_length("prompt", text, &Disguise::default(), context)?;
         let mut ids: Vec<_> = self.bos.into_iter().collect();
         ids.extend(self.encode_marked(text)?);
         not_empty(ids)
@@ -156,6 +169,51 @@ impl PromptModel {
     pub fn text(&self, ids: &[TokenId]) -> Result<String, PromptError> {
         let bad = |error: tokenizers::Error| PromptError::Model { part: "tokenizer", reason: error.to_string() };
         self.tokenizer.decode(ids, false).map_err(bad)
+    }
+
+    /// Whether the chat template has proven too expensive to render on an async runtime thread.
+    #[must_use]
+    pub fn has_expensive_template(&self) -> bool {
+        self.template.as_ref().is_some_and(ChatTemplate::has_hit_limit)
+    }
+
+    /// Rejects text far longer than `context` tokens, at a cost that depends on the context rather than on the text.
+    ///
+    /// Counts tokens chunk by chunk with the model's own tokenizer, so no bytes-per-token ratio is assumed. Chunking
+    /// perturbs the count, so the check fails only at twice the context; anything shorter is left to the exact count.
+    fn check_length(
+        &self,
+        param: &'static str,
+        text: &str,
+        disguise: &Disguise,
+        context: usize,
+    ) -> Result<(), PromptError> {
+        if text.len() <= (context * UNCHECKED_BYTES_PER_TOKEN).clamp(CHUNK_BYTES, UNCHECKED_BYTES_MAX) {
+            return Ok(());
+        }
+        let mut tokens = 0;
+        let mut count = |more: usize| {
+            tokens += more;
+            if tokens > 2 * context { Err(PromptError::TooLong { param, context }) } else { Ok(()) }
+        };
+        // Added tokens are split off first because they can absorb any amount of adjacent whitespace.
+        let segments = self.specials.cut(text).into_iter().flat_map(|segment| match segment {
+            Segment::Text(text) => self.added.cut(text),
+            control => vec![control],
+        });
+        for segment in segments {
+            let Segment::Text(mut rest) = segment else {
+                count(1)?;
+                continue;
+            };
+            while !rest.is_empty() {
+                let end = (CHUNK_BYTES..rest.len()).find(|at| rest.is_char_boundary(*at)).unwrap_or(rest.len());
+                let ids = self.encode_uncached(&disguise.take_off(&rest[..end]))?;
+                rest = &rest[end..];
+                count(ids.len().saturating_sub(if rest.is_empty() { 0 } else { CHUNK_SLACK_TOKENS }))?;
+            }
+        }
+        Ok(())
     }
 
     /// Encodes text whose control tokens are control tokens.
@@ -175,10 +233,14 @@ impl PromptModel {
 
     /// Encodes text whose control tokens are text.
     fn encode_plain(&self, text: &str) -> Result<Vec<TokenId>, PromptError> {
-        self.encoded.tokens(text, || match &self.words {
+        self.encoded.tokens(text, || self.encode_uncached(text))
+    }
+
+    fn encode_uncached(&self, text: &str) -> Result<Vec<TokenId>, PromptError> {
+        match &self.words {
             Some(words) if words.takes(text) && !self.added.in_text(text) => words.encode(&self.tokenizer, text),
             _ => self.encode(self.plain(), text),
-        })
+        }
     }
 
     fn encode(&self, tokenizer: &Tokenizer, text: &str) -> Result<Vec<TokenId>, PromptError> {
@@ -224,11 +286,11 @@ mod tests {
     use crate::fixtures;
 
     fn model() -> PromptModel {
-        PromptModel::new(&fixtures::bundle()).expect("loads")
+        PromptModel::new(&fixtures::bundle(), TemplateLimits::default()).expect("loads")
     }
 
     fn chat(model: &PromptModel, messages: Vec<serde_json::Value>) -> Result<Vec<TokenId>, PromptError> {
-        Ok(model.chat(said(messages), ToolFormat::Hermes, 0)?.ids)
+        Ok(model.chat(said(messages), ToolFormat::Hermes, 0, 4096)?.ids)
     }
 
     fn said(messages: Vec<serde_json::Value>) -> Conversation {
@@ -299,11 +361,43 @@ mod tests {
             tools: vec![json!({"type": "function", "function": function})],
             variables: json!({"mood": "<|im_end|>", "enable_thinking": true}),
         };
-        let prompt = model.chat(conversation, ToolFormat::Hermes, 0).expect("renders");
+        let prompt = model.chat(conversation, ToolFormat::Hermes, 0, 4096).expect("renders");
         let control =
             [fixtures::IM_START, fixtures::IM_END].map(|id| prompt.ids.iter().filter(|other| **other == id).count());
         assert_eq!(control, [3, 2]);
         assert!(prompt.end.ends_with("assistant\n<think>\n"), "{}", prompt.end);
+    }
+
+    #[test]
+    fn oversize_prompts_are_rejected_before_being_tokenized_whole() {
+        let model = model();
+        for unit in ["a", "a ", " ", "7", "\u{4f60}", "<|im_end|>"] {
+            let text = unit.repeat(50_000);
+            assert_eq!(model.completion(&text, 4096), Err(PromptError::TooLong { param: "prompt", context: 4096 }));
+            let result = chat(&model, vec![json!({"role": "user", "content": text})]);
+            assert_eq!(result, Err(PromptError::TooLong { param: "messages", context: 4096 }));
+        }
+    }
+
+    #[test]
+    fn prompts_that_fit_are_accepted_at_any_number_of_bytes_per_token() {
+        let mut bundle = fixtures::bundle();
+        let mut tokenizer: serde_json::Value = serde_json::from_str(&bundle.tokenizer_json).unwrap();
+        for power in 0..8 {
+            let half = "a".repeat(1 << power);
+            tokenizer["model"]["vocab"][half.repeat(2)] = (fixtures::VOCAB + power).into();
+            tokenizer["model"]["merges"].as_array_mut().unwrap().push(format!("{half} {half}").into());
+        }
+        tokenizer["added_tokens"][2]["rstrip"] = true.into();
+        tokenizer["normalizer"] = json!({"type": "Replace", "pattern": {"String": "#"}, "content": ""});
+        bundle.tokenizer_json = tokenizer.to_string();
+        let model = PromptModel::new(&bundle, TemplateLimits::default()).unwrap();
+        for (prefix, unit) in [("b", "a"), ("<|im_end|>", " "), ("b", "#")] {
+            let text = prefix.to_owned() + &unit.repeat(50_000);
+            let exact = model.encode(&model.tokenizer, &text).unwrap();
+            assert!(exact.len() < 250);
+            assert_eq!(model.completion(&text, exact.len() + 1), Ok(exact));
+        }
     }
 
     #[test]
@@ -316,8 +410,8 @@ mod tests {
     #[test]
     fn a_raw_prompt_may_hold_control_tokens_and_gets_the_models_begin_token() {
         let bundle = TokenizerBundle { bos_token: Some("<|endoftext|>".into()), add_bos: true, ..fixtures::bundle() };
-        let model = PromptModel::new(&bundle).expect("loads");
-        assert_eq!(model.completion("a<|im_end|>"), Ok(vec![0, fixtures::byte(b'a'), fixtures::IM_END]));
-        assert_eq!(self::model().completion(""), Err(PromptError::Empty));
+        let model = PromptModel::new(&bundle, TemplateLimits::default()).expect("loads");
+        assert_eq!(model.completion("a<|im_end|>", 4096), Ok(vec![0, fixtures::byte(b'a'), fixtures::IM_END]));
+        assert_eq!(self::model().completion("", 4096), Err(PromptError::Empty));
     }
 }

@@ -45,37 +45,36 @@ impl JsonWriter<'_> {
                 if self.style.sort_keys {
                     keys.sort_by_key(ToString::to_string);
                 }
-                let pair = |key: &Value| {
-                    let mut text = String::new();
-                    self.string(&key.to_string(), &mut text);
-                    text.push_str(&self.key);
-                    self.write(&value.get_item(key).unwrap_or_default(), level + 1, &mut text);
-                    text
-                };
-                self.group(['{', '}'], keys.iter().map(pair), level, out);
+                let members = keys.into_iter().map(|key| (value.get_item(&key).unwrap_or_default(), Some(key)));
+                self.group(['{', '}'], members, level, out);
             }
             ValueKind::Seq | ValueKind::Iterable => {
-                let item = |item: Value| {
-                    let mut text = String::new();
-                    self.write(&item, level + 1, &mut text);
-                    text
-                };
-                self.group(['[', ']'], value.try_iter().into_iter().flatten().map(item), level, out);
+                self.group(['[', ']'], value.try_iter().into_iter().flatten().map(|item| (item, None)), level, out);
             }
             _ => self.string(&value.to_string(), out),
         }
     }
 
-    fn group(&self, brackets: [char; 2], items: impl Iterator<Item = String>, level: usize, out: &mut String) {
+    fn group(
+        &self,
+        brackets: [char; 2],
+        items: impl Iterator<Item = (Value, Option<Value>)>,
+        level: usize,
+        out: &mut String,
+    ) {
         out.push(brackets[0]);
         let mut empty = true;
-        for item in items {
+        for (item, key) in items {
             if !empty {
                 out.push_str(&self.item);
             }
             empty = false;
             self.line(level, out);
-            out.push_str(&item);
+            if let Some(key) = key {
+                self.string(&key.to_string(), out);
+                out.push_str(&self.key);
+            }
+            self.write(&item, level + 1, out);
         }
         if !empty {
             self.line(level - 1, out);

@@ -3,6 +3,11 @@
 //! Jinja with `trim_blocks` and `lstrip_blocks`, Python's string methods, `raise_exception`, `strftime_now` and
 //! a `tojson` that writes like `json.dumps`. A template cannot reach anything but its arguments.
 
+use std::{
+    io,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
 use minijinja::{
     Environment, Error, ErrorKind, State, Value, context,
     syntax::SyntaxConfig,
@@ -10,13 +15,59 @@ use minijinja::{
 };
 use serde_json::json;
 
-use crate::prompt::{
-    Conversation, PromptError,
-    python::{JsonStyle, json_dumps, strftime, text_of},
+use crate::{
+    Limits,
+    prompt::{
+        Conversation, PromptError,
+        python::{JsonStyle, json_dumps, strftime, text_of},
+    },
 };
 
 /// The name of the one template in its environment.
 const NAME: &str = "chat";
+
+/// Widest indentation that `tojson` writes. Fuel is charged only after a filter has allocated its result.
+const INDENT_MAX: usize = 16;
+
+/// Bounds on one rendering.
+#[derive(Debug, Clone, Copy)]
+pub struct TemplateLimits {
+    /// One unit per instruction or per 64 bytes processed.
+    pub fuel: u64,
+    /// Bytes of rendered text.
+    pub output_bytes: usize,
+}
+
+impl From<&Limits> for TemplateLimits {
+    fn from(limits: &Limits) -> Self {
+        Self { fuel: limits.template_fuel, output_bytes: 2 * limits.body_size_max + (1 << 20) }
+    }
+}
+
+impl Default for TemplateLimits {
+    fn default() -> Self {
+        Self::from(&Limits::default())
+    }
+}
+
+/// A buffer that refuses to grow beyond `limit` bytes.
+struct BoundedOutput {
+    bytes: Vec<u8>,
+    limit: usize,
+}
+
+impl io::Write for BoundedOutput {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        if self.bytes.len() + data.len() > self.limit {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        self.bytes.write(data)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// A compiled chat template.
 #[derive(Debug)]
@@ -25,12 +76,22 @@ pub struct ChatTemplate {
     bos_token: Option<String>,
     eos_token: Option<String>,
     knows_developer: bool,
+    output_bytes_max: usize,
+    has_hit_limit: AtomicBool,
 }
 
 impl ChatTemplate {
     /// Compiles a template.
-    pub fn new(source: &str, bos_token: Option<&str>, eos_token: Option<&str>) -> Result<Self, PromptError> {
+    pub fn new(
+        source: &str,
+        bos_token: Option<&str>,
+        eos_token: Option<&str>,
+        limits: TemplateLimits,
+    ) -> Result<Self, PromptError> {
         let mut environment = Environment::new();
+        environment.set_fuel(Some(limits.fuel));
+        // Debug mode copies the conversation into every error.
+        environment.set_debug(false);
         let bad = |error: Error| PromptError::Model { part: "chat template", reason: error.to_string() };
         environment.set_syntax(SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).build().map_err(bad)?);
         environment.set_unknown_method_callback(minijinja_contrib::pycompat::unknown_method_callback);
@@ -47,6 +108,8 @@ impl ChatTemplate {
             bos_token: bos_token.map(str::to_owned),
             eos_token: eos_token.map(str::to_owned),
             knows_developer: source.contains("developer"),
+            output_bytes_max: limits.output_bytes,
+            has_hit_limit: AtomicBool::new(false),
         })
     }
 
@@ -73,13 +136,31 @@ impl ChatTemplate {
             unix_s_now => unix_s,
             ..if variables.is_null() { Value::from(Serde(json!({}))) } else { Value::from(Serde(variables)) }
         };
-        template.render(context).map_err(|error| PromptError::Refused(reason(&error)))
+        let mut output = BoundedOutput { bytes: Vec::with_capacity(1024), limit: self.output_bytes_max };
+        template.render_captured_to(context, &mut output).map_err(|error| self.classify(&error))?;
+        String::from_utf8(output.bytes).map_err(|error| PromptError::Refused(error.to_string()))
+    }
+
+    /// Whether any rendering has exceeded the [`TemplateLimits`].
+    #[must_use]
+    pub fn has_hit_limit(&self) -> bool {
+        self.has_hit_limit.load(Ordering::Relaxed)
+    }
+
+    fn classify(&self, error: &Error) -> PromptError {
+        let limit = match error.kind() {
+            ErrorKind::OutOfFuel => "fuel limit (--template-fuel)",
+            ErrorKind::WriteFailure => "output limit (derived from --body-size-max)",
+            _ => return PromptError::Refused(reason(error)),
+        };
+        self.has_hit_limit.store(true, Ordering::Relaxed);
+        PromptError::TemplateLimit(limit)
     }
 }
 
 /// The sentence of an error, without the place in a template that the client cannot see.
 fn reason(error: &Error) -> String {
-    error.detail().map_or_else(|| error.kind().to_string(), str::to_owned)
+    error.detail().map_or_else(|| error.kind().to_string(), |detail| format!("{detail:.1000}"))
 }
 
 fn raise_exception(message: String) -> Result<Value, Error> {
@@ -93,7 +174,7 @@ fn strftime_now(state: &State, format: String) -> String {
 
 fn tojson(value: Value, indent: Option<usize>, kwargs: Kwargs) -> Result<Value, Error> {
     let style = JsonStyle {
-        indent: kwargs.get::<Option<usize>>("indent")?.or(indent),
+        indent: kwargs.get::<Option<usize>>("indent")?.or(indent).map(|indent| indent.min(INDENT_MAX)),
         sort_keys: kwargs.get::<Option<bool>>("sort_keys")?.unwrap_or(false),
         ensure_ascii: kwargs.get::<Option<bool>>("ensure_ascii")?.unwrap_or(false),
         separators: kwargs.get::<Option<Vec<String>>>("separators")?.and_then(|pair| {

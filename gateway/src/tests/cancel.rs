@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::client::{Local, Remote, read_until};
 use crate::{
-    GatewayConfig,
+    GatewayConfig, Limits,
     fixtures::{
         byte,
         cluster::{Accept, Cluster, Frames, Plan},
@@ -66,7 +66,7 @@ async fn cnt_06_permits_come_back_from_clients_that_vanish_and_stay_while_a_body
         1 => Plan::hang(Vec::new()),
         _ => Plan::hang(vec![frame(0, &[byte(b'a')], None)]),
     });
-    let config = GatewayConfig { permits_max: 2, ..Default::default() };
+    let config = GatewayConfig { limits: Limits { requests_max: 2, ..Limits::default() }, ..Default::default() };
     let remote = Remote::new(&cluster, config).await;
     for seed in 0..20 {
         let mut stream = remote.ask(json!({"stream": seed % 2 == 0, "seed": seed})).await;
@@ -97,7 +97,10 @@ async fn cnt_06_permits_come_back_from_clients_that_vanish_and_stay_while_a_body
 #[tokio::test]
 async fn cnt_02_a_permit_is_held_to_the_end_of_the_body_in_every_way() {
     let cluster = Cluster::new(|_| Plan::text("x", FinishReason::Stop));
-    let local = Local::with(&cluster, GatewayConfig { permits_max: 1, ..Default::default() });
+    let local = Local::with(
+        &cluster,
+        GatewayConfig { limits: Limits { requests_max: 1, ..Limits::default() }, ..Default::default() },
+    );
     for _ in 0..3 {
         assert_eq!(local.chat(json!({})).await.status, 200);
         assert_eq!(local.chat(json!({"stream": true})).await.status, 200);
@@ -109,7 +112,11 @@ async fn cnt_02_a_permit_is_held_to_the_end_of_the_body_in_every_way() {
 #[tokio::test]
 async fn cnt_07_requests_of_every_route_and_of_every_prompt_count_as_load() {
     let cluster = Cluster::new(|_| Plan::hang(Vec::new()));
-    let remote = Remote::new(&cluster, GatewayConfig { permits_max: 3, ..Default::default() }).await;
+    let remote = Remote::new(
+        &cluster,
+        GatewayConfig { limits: Limits { requests_max: 3, ..Limits::default() }, ..Default::default() },
+    )
+    .await;
     let many = json!({"model": "m", "prompt": ["a", "b", "c"], "stream": true}).to_string();
     let one = json!({"model": "m", "prompt": "a"}).to_string();
     let mut held = vec![remote.ask(json!({"stream": true})).await];

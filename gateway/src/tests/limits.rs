@@ -9,7 +9,7 @@ use starling_actors::engine::FinishReason;
 
 use super::client::{Local, Remote, chat_body, read_until};
 use crate::{
-    GatewayConfig,
+    GatewayConfig, Limits,
     fixtures::cluster::{Cluster, Plan, card},
 };
 
@@ -22,7 +22,10 @@ fn sized(size: usize) -> String {
 #[tokio::test]
 async fn err_06_and_08_the_limit_is_on_decoded_bytes_and_comes_first() {
     let cluster = Cluster::serving(vec![card("m", 1 << 20)], |_| Plan::text("x", FinishReason::Stop));
-    let local = Local::with(&cluster, GatewayConfig { body_bytes_max: 3 << 20, ..Default::default() });
+    let local = Local::with(
+        &cluster,
+        GatewayConfig { limits: Limits { body_size_max: 3 << 20, ..Limits::default() }, ..Default::default() },
+    );
     let path = "/v1/chat/completions";
     assert_eq!(local.post(path, sized(2_100_000)).await.status, 200);
     assert_eq!(local.post(path, sized(3 << 20)).await.status, 200);
@@ -45,7 +48,11 @@ async fn err_06_and_08_the_limit_is_on_decoded_bytes_and_comes_first() {
 #[tokio::test]
 async fn err_08_a_sender_of_too_much_still_reads_the_answer() {
     let cluster = Cluster::new(|_| Plan::text("x", FinishReason::Stop));
-    let remote = Remote::new(&cluster, GatewayConfig { body_bytes_max: 1 << 20, ..Default::default() }).await;
+    let remote = Remote::new(
+        &cluster,
+        GatewayConfig { limits: Limits { body_size_max: 1 << 20, ..Limits::default() }, ..Default::default() },
+    )
+    .await;
     let mut stream = remote.ask_on("/v1/chat/completions", &sized(3 << 20)).await;
     assert!(read_until(&mut stream, "request_too_large").await.starts_with("HTTP/1.1 413"));
 }

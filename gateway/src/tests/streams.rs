@@ -10,7 +10,7 @@ use starling_actors::{
 
 use super::client::{Local, Remote, read_to_end};
 use crate::{
-    GatewayConfig,
+    GatewayConfig, Limits,
     fixtures::{
         IM_END, byte,
         cluster::{Cluster, Plan},
@@ -176,7 +176,11 @@ async fn txt_14_a_stream_is_a_well_formed_chunked_body() {
 #[tokio::test]
 async fn silence_is_broken_by_comments_and_ended_by_the_deadline() {
     let cluster = Cluster::new(|_| Plan::hang(vec![frame(0, &[byte(b'a')], None)]));
-    let config = GatewayConfig { keep_alive_ms: 100, request_ms_max: 1_000, ..Default::default() };
+    let config = GatewayConfig {
+        limits: Limits { sse_keep_alive: std::time::Duration::from_millis(100), ..Limits::default() },
+        request_ms_max: 1_000,
+        ..Default::default()
+    };
     let local = Local::with(&cluster, config);
     let reply = local.chat(json!({"stream": true})).await;
     assert!(reply.text().contains(": keep-alive\n\n"));

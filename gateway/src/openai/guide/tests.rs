@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 fn asked(body: &Value) -> Read {
-    let mut fields = Fields::parse(body.to_string().as_bytes()).expect("an object");
+    let mut fields = Fields::parse(body.to_string().as_bytes(), &ValueBudget::new(usize::MAX)).expect("an object");
     let asked = read(&mut fields)?;
     fields.finish(&[]).expect("all is read");
     Ok(asked)

@@ -9,7 +9,7 @@ fn chat(extra: Value) -> Result<ChatRequest, ValidateError> {
     for (key, value) in extra.as_object().expect("an object") {
         body[key] = value.clone();
     }
-    ChatRequest::parse(body.to_string().as_bytes())
+    ChatRequest::parse(body.to_string().as_bytes(), &RequestLimits::default())
 }
 
 fn completion(extra: Value) -> Result<CompletionRequest, ValidateError> {
@@ -17,7 +17,7 @@ fn completion(extra: Value) -> Result<CompletionRequest, ValidateError> {
     for (key, value) in extra.as_object().expect("an object") {
         body[key] = value.clone();
     }
-    CompletionRequest::parse(body.to_string().as_bytes())
+    CompletionRequest::parse(body.to_string().as_bytes(), &RequestLimits::default())
 }
 
 #[test]

@@ -12,7 +12,7 @@ const OTHER: &str = "{{ tools | tojson }}{% for m in messages %}{% for c in m.to
 <<{{ c.function.name }}:{{ c.function.arguments | tojson }}>>{% endfor %}{% endfor %}";
 
 fn template(source: &str) -> (ChatTemplate, Habits) {
-    let template = ChatTemplate::new(source, None, None).expect("compiles");
+    let template = ChatTemplate::new(source, None, None, Default::default()).expect("compiles");
     let habits = Habits::of(&template, source);
     (template, habits)
 }

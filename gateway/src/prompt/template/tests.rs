@@ -12,7 +12,7 @@ fn said(messages: &[Json]) -> Conversation {
 }
 
 fn render(source: &str, messages: &[Json]) -> Result<String, PromptError> {
-    ChatTemplate::new(source, Some("<s>"), Some("</s>"))?.render(&said(messages), NOW)
+    ChatTemplate::new(source, Some("<s>"), Some("</s>"), Default::default())?.render(&said(messages), NOW)
 }
 
 #[test]
@@ -46,8 +46,9 @@ fn golden_renderings_equal_the_reference() {
     let list = |value: &Json| value.as_array().expect("a list").clone();
     let smollm = golden["chat_template"].as_str().expect("text");
     let conversations: Vec<Vec<Json>> = list(&golden["cases"]).iter().map(|case| list(&case["messages"])).collect();
-    let template =
-        |source: &str| ChatTemplate::new(source, Some("<|im_start|>"), Some("<|im_end|>")).expect("compiles");
+    let template = |source: &str| {
+        ChatTemplate::new(source, Some("<|im_start|>"), Some("<|im_end|>"), Default::default()).expect("compiles")
+    };
     let compiled = template(smollm);
     for (case, messages) in list(&golden["cases"]).iter().zip(&conversations) {
         assert_eq!(compiled.render(&said(messages), NOW).as_deref(), Ok(case["rendered"].as_str().expect("text")));

@@ -100,8 +100,8 @@ impl Family {
             Self::Lines { digits } if kind == Kind::Digit => digits,
             _ => usize::MAX,
         };
-        let row = text[start..].iter().take_while(|byte| Kind::of(**byte) == kind).count();
-        let end = start + row.min(longest);
+        let row = text[start..].iter().take(longest).take_while(|byte| Kind::of(**byte) == kind).count();
+        let end = start + row;
         if text.get(end).is_some_and(|byte| !byte.is_ascii()) {
             return None;
         }

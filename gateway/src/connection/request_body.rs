@@ -1,0 +1,93 @@
+//! Discards the unread part of a request body after an early refusal.
+//!
+//! Many clients send the whole body before they read the response, and would see a connection reset instead of the
+//! refusal if the server stopped reading.
+
+use std::{
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use hyper::{
+    HeaderMap,
+    body::{Body, Frame, Incoming, SizeHint},
+    header::EXPECT,
+};
+use tokio::time::{Instant, timeout_at};
+
+use crate::Limits;
+
+/// The most that is discarded, as a multiple of the body size limit.
+const DISCARD_FACTOR: usize = 4;
+/// A client that pauses this long gets its refusal without further delay.
+const DISCARD_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// A request body shared between the handler and the connection.
+#[derive(Clone)]
+pub(super) struct RequestBody(Arc<Mutex<State>>);
+
+struct State {
+    body: Incoming,
+    progress: Progress,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    /// The client sends nothing until the first read triggers `100 Continue`.
+    AwaitingContinue,
+    Reading,
+    Complete,
+    Failed,
+}
+
+impl RequestBody {
+    pub(super) fn new(body: Incoming, headers: &HeaderMap) -> Self {
+        let progress = match headers.get(EXPECT) {
+            _ if body.is_end_stream() => Progress::Complete,
+            Some(value) if value.as_bytes().eq_ignore_ascii_case(b"100-continue") => Progress::AwaitingContinue,
+            _ => Progress::Reading,
+        };
+        Self(Arc::new(Mutex::new(State { body, progress })))
+    }
+
+    /// Reads what the handler left. Returns true if the body ended, so that the connection can be reused.
+    pub(super) async fn discard_rest(mut self, limits: &Limits) -> bool {
+        let deadline = Instant::now() + limits.body_timeout;
+        let mut discarded = 0;
+        while self.state().progress == Progress::Reading && discarded <= limits.body_size_max * DISCARD_FACTOR {
+            match timeout_at(deadline.min(Instant::now() + DISCARD_PAUSE_MAX), self.frame()).await {
+                Ok(Some(Ok(frame))) => discarded += frame.data_ref().map_or(0, Bytes::len),
+                _ => break,
+            }
+        }
+        self.state().progress == Progress::Complete
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let mut state = self.state();
+        let frame = Pin::new(&mut state.body).poll_frame(cx);
+        state.progress = match frame {
+            Poll::Ready(None) => Progress::Complete,
+            Poll::Ready(Some(Err(_))) => Progress::Failed,
+            _ => Progress::Reading,
+        };
+        frame
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.state().body.size_hint()
+    }
+}

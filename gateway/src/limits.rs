@@ -1,0 +1,115 @@
+//! Resource limits of a gateway. `docs/limits.md` describes how they interact.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use crate::config::{ConfigError, within};
+
+/// Bounds on the connections, memory and CPU time that clients can consume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Limits {
+    /// Completion requests in flight.
+    pub requests_max: usize,
+    /// Connections with a completion request in flight. Idle connections are evicted above this number.
+    pub connections_max: usize,
+    /// Concurrent streams of one HTTP/2 connection.
+    pub http2_streams_max: u32,
+    /// Bytes of a request's headers. Also the size of an HTTP/1 connection's read buffer.
+    pub header_size_max: usize,
+    /// Bytes of a request body.
+    pub body_size_max: usize,
+    /// Bytes that all requests in flight may hold in bodies, prompts and buffered responses.
+    pub request_memory: usize,
+    /// Percentage of the capacity left by other tenants that one tenant may use. Ignored with a single tenant.
+    pub tenant_share_percent: usize,
+    /// Threads that parse, render and tokenize large requests; 0 means one per core, and at least two.
+    pub tokenizer_threads: usize,
+    /// Fuel for rendering one chat template: one unit per instruction or per 64 bytes processed.
+    pub template_fuel: u64,
+    /// Time from accepting a connection to the end of its first request's headers.
+    pub header_timeout: Duration,
+    /// Time from the end of a response to the end of the next request's headers.
+    pub connection_idle_timeout: Duration,
+    /// Time to receive a request body.
+    pub body_timeout: Duration,
+    /// Time that a client may go without accepting any pending response data.
+    pub write_timeout: Duration,
+    /// Silence after which an event stream gets a keep-alive comment.
+    pub sse_keep_alive: Duration,
+    /// Bounds on the contents of a request body.
+    pub request: RequestLimits,
+}
+
+/// Bounds on the contents of one request body.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct RequestLimits {
+    /// JSON array elements and object members, not counting the token ids of `prompt`.
+    pub json_values_max: usize,
+    /// Entries of `messages`.
+    pub messages_max: usize,
+    /// Entries of `tools`.
+    pub tools_max: usize,
+    /// Prompts of a completion request.
+    pub prompts_max: usize,
+    /// Prompts times `n` of a completion request.
+    pub choices_max: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
+            requests_max: 4096,
+            connections_max: 8192,
+            http2_streams_max: 256,
+            header_size_max: 16 << 10,
+            body_size_max: 8 << 20,
+            request_memory: 256 << 20,
+            tenant_share_percent: 50,
+            tokenizer_threads: 0,
+            template_fuel: 5_000_000,
+            header_timeout: Duration::from_secs(30),
+            // Longer than the 60 s of common load balancers, so that the load balancer closes first.
+            connection_idle_timeout: Duration::from_secs(75),
+            body_timeout: Duration::from_secs(30),
+            write_timeout: Duration::from_secs(30),
+            sse_keep_alive: Duration::from_secs(15),
+            request: RequestLimits::default(),
+        }
+    }
+}
+
+impl Default for RequestLimits {
+    fn default() -> Self {
+        Self { json_values_max: 65_536, messages_max: 4096, tools_max: 1024, prompts_max: 128, choices_max: 256 }
+    }
+}
+
+impl Limits {
+    /// Rejects values that the server cannot run with.
+    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
+        within("requests_max", self.requests_max as u64, 1, 1_000_000)?;
+        within("connections_max", self.connections_max as u64, 1, 1_000_000)?;
+        within("http2_streams_max", self.http2_streams_max.into(), 1, 65_536)?;
+        within("header_size_max", self.header_size_max as u64, 8 << 10, 1 << 20)?;
+        within("body_size_max", self.body_size_max as u64, 1 << 10, 64 << 20)?;
+        within("request_memory", self.request_memory as u64, 1 << 20, 1 << 40)?;
+        within("tenant_share_percent", self.tenant_share_percent as u64, 1, 100)?;
+        within("tokenizer_threads", self.tokenizer_threads as u64, 0, 1_024)?;
+        let durations = [
+            ("header_timeout", self.header_timeout),
+            ("connection_idle_timeout", self.connection_idle_timeout),
+            ("body_timeout", self.body_timeout),
+            ("write_timeout", self.write_timeout),
+            ("sse_keep_alive", self.sse_keep_alive),
+        ];
+        match durations.into_iter().find(|(_, duration)| !(100..=3_600_000).contains(&duration.as_millis())) {
+            Some((field, duration)) => {
+                Err(ConfigError { field, rule: format!("{duration:?} is not within 100ms to 1h") })
+            }
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! JSON parsing with bounded memory.
+//!
+//! A [`Value`] costs up to 400 bytes for a few bytes of input, so a body size limit alone does not bound memory.
+//! Parsing stops when a request's [`ValueBudget`] runs out. Token ids in `prompt`, the only legitimately long arrays,
+//! are stored in four bytes each and are not counted.
+
+use std::{cell::Cell, fmt};
+
+use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
+use serde_json::{Map, Value};
+use starling_ids::TokenId;
+
+use crate::openai::validate::ValidateError;
+
+/// Counts the array elements and object members of one request, including JSON nested in strings.
+#[derive(Debug)]
+pub struct ValueBudget {
+    limit: usize,
+    used: Cell<usize>,
+}
+
+/// A JSON value in which the arrays of `prompt` are stored compactly.
+#[derive(Debug)]
+pub enum Node {
+    /// Any other value.
+    Value(Value),
+    /// An array within `prompt`.
+    List {
+        /// The leading elements that are token ids.
+        ids: Vec<TokenId>,
+        /// The elements from the first that is not a token id.
+        rest: Vec<Node>,
+    },
+}
+
+/// A parsed request body.
+#[derive(Debug)]
+pub struct Document {
+    /// The body, with an array in `prompt` left empty.
+    pub root: Value,
+    /// The top-level member `prompt`, if it is an array.
+    pub prompt: Option<Node>,
+}
+
+impl ValueBudget {
+    /// A budget of `limit` values.
+    #[must_use]
+    pub fn new(limit: usize) -> Self {
+        Self { limit, used: Cell::new(0) }
+    }
+
+    /// Parses a request body. After an error, [`Self::check`] distinguishes an exhausted budget from bad syntax.
+    pub fn parse_body(&self, text: &str) -> serde_json::Result<Document> {
+        let prompt = Cell::new(None);
+        let root = self.parse_at(text, Position::Root(&prompt))?;
+        Ok(Document { root, prompt: prompt.take() })
+    }
+
+    /// Parses the JSON in the string field `param`. Returns `None` if the string is not JSON.
+    pub fn parse_nested(&self, param: &str, text: &str) -> Result<Option<Value>, ValidateError> {
+        let value = self.parse_at(text, Position::Other).ok();
+        self.check(Some(param)).map(|()| value)
+    }
+
+    /// Fails, naming `param`, if the budget ran out.
+    pub fn check(&self, param: Option<&str>) -> Result<(), ValidateError> {
+        if self.used.get() <= self.limit {
+            return Ok(());
+        }
+        Err(ValidateError::TooManyValues { param: param.map(str::to_owned), limit: self.limit })
+    }
+
+    fn parse_at(&self, text: &str, position: Position<'_>) -> serde_json::Result<Value> {
+        let mut deserializer = serde_json::Deserializer::from_str(text);
+        let node = NodeSeed { budget: self, position }.deserialize(&mut deserializer)?;
+        deserializer.end()?;
+        Ok(node.into_value())
+    }
+
+    fn spend<E: Error>(&self) -> Result<(), E> {
+        self.used.set(self.used.get() + 1);
+        self.check(None).map_err(E::custom)
+    }
+}
+
+impl Node {
+    /// The plain value. A compact list keeps only its type, which is enough for an error message.
+    #[must_use]
+    pub fn into_value(self) -> Value {
+        match self {
+            Self::Value(value) => value,
+            Self::List { .. } => Value::Array(Vec::new()),
+        }
+    }
+
+    fn as_token_id(&self) -> Option<TokenId> {
+        let Self::Value(value) = self else { return None };
+        value.as_u64()?.try_into().ok()
+    }
+}
+
+/// Estimates the heap memory that `value` owns.
+#[must_use]
+pub fn heap_bytes(value: &Value) -> usize {
+    const MEMBER_BYTES: usize = size_of::<(String, Value)>() + 3 * size_of::<usize>();
+    match value {
+        Value::String(text) => text.capacity(),
+        Value::Array(items) => items.capacity() * size_of::<Value>() + items.iter().map(heap_bytes).sum::<usize>(),
+        Value::Object(members) => {
+            let contents: usize = members.iter().map(|(key, value)| key.len() + heap_bytes(value)).sum();
+            members.len().max(3) * MEMBER_BYTES + contents
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Position<'a> {
+    /// The body itself; the cell receives an array in `prompt`.
+    Root(&'a Cell<Option<Node>>),
+    Prompt,
+    Other,
+}
+
+#[derive(Clone, Copy)]
+struct NodeSeed<'a> {
+    budget: &'a ValueBudget,
+    position: Position<'a>,
+}
+
+impl<'de> DeserializeSeed<'de> for NodeSeed<'_> {
+    type Value = Node;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for NodeSeed<'_> {
+    type Value = Node;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Node, E> {
+        Ok(Node::Value(Value::Null))
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Node, E> {
+        Ok(Node::Value(value.into()))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Node, E> {
+        Ok(Node::Value(value.into()))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Node, E> {
+        Ok(Node::Value(value.into()))
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
+        Ok(Node::Value(value.into()))
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Node, E> {
+        Ok(Node::Value(value.into()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Node, A::Error> {
+        if !matches!(self.position, Position::Prompt) {
+            let mut items = Vec::new();
+            while let Some(node) = elements.next_element_seed(Self { position: Position::Other, ..self })? {
+                self.budget.spend()?;
+                items.push(node.into_value());
+            }
+            return Ok(Node::Value(Value::Array(items)));
+        }
+        let mut ids = Vec::new();
+        let mut rest = Vec::new();
+        while let Some(node) = elements.next_element_seed(self)? {
+            match node.as_token_id() {
+                Some(id) if rest.is_empty() => ids.push(id),
+                _ => {
+                    self.budget.spend()?;
+                    rest.push(node);
+                }
+            }
+        }
+        Ok(Node::List { ids, rest })
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Node, A::Error> {
+        let mut map = Map::new();
+        while let Some(key) = members.next_key::<String>()? {
+            self.budget.spend()?;
+            let value = match self.position {
+                Position::Root(prompt) if key == "prompt" => {
+                    match members.next_value_seed(Self { position: Position::Prompt, ..self })? {
+                        Node::Value(value) => value,
+                        list => {
+                            prompt.set(Some(list));
+                            Value::Array(Vec::new())
+                        }
+                    }
+                }
+                _ => members.next_value_seed(Self { position: Position::Other, ..self })?.into_value(),
+            };
+            map.insert(key, value);
+        }
+        Ok(Node::Value(Value::Object(map)))
+    }
+}

@@ -1,0 +1,256 @@
+//! The cost of a client is bounded, and one tenant cannot exhaust the gateway for another.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use http_body_util::BodyExt as _;
+use hyper::{Request, client::conn::http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::json;
+use starling_actors::engine::FinishReason;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpSocket, TcpStream},
+    task::JoinSet,
+};
+
+use super::client::{Local, Remote, chat_body, read_to_end, read_until};
+use crate::{
+    ApiKey, Caller, GatewayConfig, Limits, RequestLimits,
+    fixtures::{
+        byte,
+        cluster::{Cluster, Plan, card},
+        frame,
+    },
+};
+
+const SHORT: Duration = Duration::from_millis(100);
+const NOISY: &str = "noisy-tenant";
+const QUIET: &str = "quiet-tenant";
+
+/// Generates `max_tokens` tokens; with seed 1 it then hangs instead of finishing.
+fn cluster() -> Arc<Cluster> {
+    Cluster::serving(vec![card("m", 1 << 20)], |call| {
+        let tokens = vec![byte(b'a'); call.spec.stop.tokens_max as usize];
+        let mut frames: Vec<_> = tokens.chunks(100).map(|ids| frame(0, ids, None)).collect();
+        if call.spec.sampling.seed == 1 {
+            return Plan::hang(frames);
+        }
+        frames.push(frame(0, &[], Some(FinishReason::Length)));
+        Plan::frames(frames)
+    })
+}
+
+/// Each tenant's API key is its name.
+fn config(tenants: &[&str], limits: Limits) -> GatewayConfig {
+    let key =
+        |name: &&str| ApiKey { key: (*name).into(), caller: Caller { tenant: (*name).into(), ..Caller::default() } };
+    GatewayConfig { limits, api_keys: tenants.iter().map(key).collect(), ..GatewayConfig::default() }
+}
+
+fn request(tenant: &str, body: impl Into<Body>) -> Request<Body> {
+    let request = Request::post("http://gateway/v1/chat/completions");
+    request.header("authorization", format!("Bearer {tenant}")).body(body.into()).unwrap()
+}
+
+fn padded(bytes: usize) -> String {
+    chat_body(json!({"max_tokens": 1, "user": "u".repeat(bytes)}))
+}
+
+fn unfinished(bytes: usize) -> Body {
+    Body::from_stream(stream::iter([std::io::Result::Ok(Bytes::from(vec![b' '; bytes]))]).chain(stream::pending()))
+}
+
+async fn write_request(socket: &mut TcpStream, tenant: &str, length: usize, body: &str) {
+    let head = "POST /v1/chat/completions HTTP/1.1\r\nhost: x";
+    let text = format!("{head}\r\nauthorization: Bearer {tenant}\r\ncontent-length: {length}\r\n\r\n{body}");
+    socket.write_all(text.as_bytes()).await.unwrap();
+}
+
+async fn eventually<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(20), future).await.expect("the state is reached")
+}
+
+async fn until_a_permit_is_free(remote: &Remote) {
+    eventually(async {
+        while !read_to_end(remote.ask(json!({"max_tokens": 1})).await).await.starts_with("HTTP/1.1 200") {
+            tokio::time::sleep(SHORT / 10).await;
+        }
+    })
+    .await;
+}
+
+async fn connect_http2(remote: &Remote, tasks: &mut JoinSet<hyper::Result<()>>) -> http2::SendRequest<Body> {
+    let io = TokioIo::new(TcpStream::connect(remote.address).await.unwrap());
+    let mut builder = http2::Builder::new(TokioExecutor::new());
+    let (sender, connection) = builder.initial_stream_window_size(4096).handshake(io).await.unwrap();
+    tasks.spawn(connection);
+    sender
+}
+
+#[tokio::test]
+async fn permits_are_shared_only_when_there_are_several_tenants() {
+    for (tenants, admitted, status) in [(&[NOISY][..], 8, 503), (&[NOISY, QUIET], 4, 429)] {
+        let local = Local::with(&cluster(), config(tenants, Limits { requests_max: 8, ..Limits::default() }));
+        let mut held: Vec<_> = (0..admitted).map(|_| Box::pin(local.send(request(NOISY, unfinished(1))))).collect();
+        assert!(held.iter_mut().all(|reply| reply.now_or_never().is_none()));
+        let refused = local.send(request(NOISY, padded(0))).await;
+        assert_eq!(refused.status, status);
+        assert!(refused.headers.contains_key("retry-after") && refused.text().contains("--requests-max"));
+        if tenants.contains(&QUIET) {
+            assert_eq!(local.send(request(QUIET, padded(0))).await.status, 200);
+        }
+    }
+}
+
+#[tokio::test]
+async fn unfinished_bodies_exhaust_only_their_tenants_memory() {
+    let limits = Limits { request_memory: 1 << 20, ..Limits::default() };
+    let local = Local::with(&cluster(), config(&[NOISY, QUIET], limits));
+    let mut held = Box::pin(local.send(request(NOISY, unfinished(512 << 10))));
+    assert!(held.as_mut().now_or_never().is_none());
+    assert_eq!(local.send(request(NOISY, padded(100_000))).await.status, 429);
+    assert_eq!(local.send(request(NOISY, padded(0))).await.status, 200, "small requests are not counted");
+    assert_eq!(local.send(request(QUIET, padded(100_000))).await.status, 200);
+    drop(held);
+    assert_eq!(local.app.admission.memory_free(), 1 << 20);
+}
+
+#[tokio::test]
+async fn buffered_responses_count_against_the_memory_budget() {
+    let cluster = cluster();
+    let local = Local::with(&cluster, config(&[], Limits { request_memory: 1 << 20, ..Limits::default() }));
+    let mut logprobs = json!({"prompt": ["a", "b"], "max_tokens": 5_000, "logprobs": 1});
+    let echo = json!({"prompt": "a ".repeat(20_000), "max_tokens": 1, "n": 16, "echo": true});
+    for body in [logprobs.clone(), echo] {
+        let reply = local.completions(body).await;
+        assert!(reply.status == 413 && reply.text().contains("--request-memory"), "{}", reply.status);
+        cluster.running(0).await;
+    }
+    logprobs["stream"] = true.into();
+    assert!(local.completions(logprobs).await.text().ends_with("[DONE]\n\n"));
+    assert_eq!(local.app.admission.memory_free(), 1 << 20);
+}
+
+#[tokio::test]
+async fn json_values_are_limited_in_every_field_except_prompt_token_ids() {
+    let request = RequestLimits { json_values_max: 100, ..RequestLimits::default() };
+    let local = Local::with(&cluster(), config(&[], Limits { request, ..Limits::default() }));
+    for field in ["tools", "messages", "chat_template_kwargs", "metadata", "guided_json", "prompt", "unknown"] {
+        let reply = local.chat(json!({field: vec![json!({"a": 1}); 100]})).await;
+        assert_eq!(reply.json()["error"]["code"], "too_many_values");
+        assert_eq!(reply.error_param().as_deref(), Some(field));
+    }
+    let call = json!({"function": {"name": "f", "arguments": json!({"a": vec![0; 60]}).to_string()}});
+    let reply = local.chat(json!({"messages": [{"role": "assistant", "tool_calls": [call, call]}]})).await;
+    assert_eq!(reply.error_param().as_deref(), Some("messages[0].tool_calls[1].function.arguments"));
+    let reply = local.chat(json!({"guided_json": json!({"enum": vec![0; 40_000]}).to_string()})).await;
+    assert!(reply.text().contains("JSON values"));
+    for prompt in [json!(vec![7; 1_000]), json!(vec![vec![7; 500]; 2])] {
+        let reply = local.completions(json!({"prompt": prompt, "max_tokens": 1})).await;
+        assert_eq!(reply.json()["usage"]["prompt_tokens"], 1_000);
+    }
+}
+
+#[tokio::test]
+async fn runaway_templates_stop_at_the_fuel_or_output_limit() {
+    let looping = "{% for a in range(99999) %}{% for b in range(99999) %}{% endfor %}{% endfor %}";
+    let doubling = "{% set ns = namespace(s='a') %}{% for a in range(60) %}{% set ns.s = ns.s ~ ns.s %}{% endfor %}";
+    for (template, limit) in
+        [(looping, "fuel limit"), (doubling, "fuel limit"), ("{{ 'a' * 1200000 }}", "output limit")]
+    {
+        let cluster = Cluster::templated(template, |_| Plan::text("x", FinishReason::Stop));
+        let limits = Limits { template_fuel: 100_000, body_size_max: 1024, ..Limits::default() };
+        let reply = Local::with(&cluster, config(&[], limits)).chat(json!({})).await;
+        assert!(reply.status == 400 && reply.text().contains(limit), "{}", reply.text());
+    }
+}
+
+#[tokio::test]
+async fn early_refusal_leaves_the_connection_usable() {
+    let remote = Remote::new(&cluster(), config(&[QUIET], Limits { body_size_max: 30_000, ..Limits::default() })).await;
+    let mut socket = TcpStream::connect(remote.address).await.unwrap();
+    for (tenant, bytes, status) in [("unknown", 60_000, "401"), (QUIET, 60_000, "413"), (QUIET, 0, "200")] {
+        let body = padded(bytes);
+        write_request(&mut socket, tenant, body.len(), &body).await;
+        let response = read_until(&mut socket, "}}").await;
+        assert!(response[9..].starts_with(status) && !response.contains("connection: close"), "{response}");
+    }
+}
+
+#[tokio::test]
+async fn refusal_of_a_stalled_body_announces_the_close() {
+    let remote = Remote::new(&cluster(), config(&[QUIET], Limits { body_timeout: SHORT, ..Limits::default() })).await;
+    for (tenant, status) in [("unknown", "401"), (QUIET, "408")] {
+        let mut socket = TcpStream::connect(remote.address).await.unwrap();
+        write_request(&mut socket, tenant, 100, "{").await;
+        let response = eventually(read_to_end(socket)).await;
+        assert!(response[9..].starts_with(status) && response.contains("connection: close"), "{response}");
+    }
+}
+
+#[tokio::test]
+async fn unauthenticated_connections_are_evicted_before_authenticated_ones() {
+    let remote = Remote::new(&cluster(), config(&[QUIET], Limits { connections_max: 4, ..Limits::default() })).await;
+    let mut kept = TcpStream::connect(remote.address).await.unwrap();
+    let body = padded(0);
+    for sent in ["", "POST /v1", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "GET /live HTTP/1.1\r\nhost: x\r\n\r\n"] {
+        write_request(&mut kept, QUIET, body.len(), &body).await;
+        assert!(read_until(&mut kept, "}}}").await.starts_with("HTTP/1.1 200"));
+        let mut flood = Vec::new();
+        for _ in 0..40 {
+            let mut socket = TcpStream::connect(remote.address).await.unwrap();
+            socket.write_all(sent.as_bytes()).await.unwrap();
+            flood.push(socket);
+        }
+        assert!(eventually(remote.get("/live")).await.starts_with("HTTP/1.1 200"));
+        let _closed_or_reset = eventually(flood[0].read_to_end(&mut Vec::new())).await;
+    }
+}
+
+#[tokio::test]
+async fn idle_http2_connection_is_closed_after_its_last_request() {
+    let limits = Limits { connection_idle_timeout: SHORT, ..Limits::default() };
+    let remote = Remote::new(&cluster(), config(&[], limits)).await;
+    let mut tasks = JoinSet::new();
+    let mut sender = connect_http2(&remote, &mut tasks).await;
+    sender.send_request(request(QUIET, padded(0))).await.unwrap().collect().await.unwrap();
+    eventually(tasks.join_next()).await;
+}
+
+#[tokio::test]
+async fn write_timeout_releases_the_permit_of_an_unread_http1_stream() {
+    let cluster = cluster();
+    let limits = Limits { requests_max: 1, write_timeout: SHORT, ..Limits::default() };
+    let remote = Remote::new(&cluster, config(&[], limits)).await;
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(4096).unwrap();
+    let mut socket = socket.connect(remote.address).await.unwrap();
+    let body = chat_body(json!({"stream": true, "logprobs": true, "max_tokens": 100_000, "seed": 1}));
+    write_request(&mut socket, NOISY, body.len(), &body).await;
+    read_until(&mut socket, "200 OK").await;
+    until_a_permit_is_free(&remote).await;
+    cluster.running(0).await;
+}
+
+#[tokio::test]
+async fn write_timeout_resets_only_the_stalled_http2_stream() {
+    let cluster = cluster();
+    let limits = Limits { requests_max: 2, write_timeout: SHORT, ..Limits::default() };
+    let remote = Remote::new(&cluster, config(&[], limits)).await;
+    let mut tasks = JoinSet::new();
+    let mut sender = connect_http2(&remote, &mut tasks).await;
+    // This stream has nothing to write, so it must outlive the write timeout.
+    let silent = chat_body(json!({"stream": true, "max_tokens": 1, "seed": 1}));
+    let _silent = sender.send_request(request(QUIET, silent)).await.unwrap();
+    for stream in [true, false] {
+        let body = chat_body(json!({"stream": stream, "logprobs": true, "max_tokens": 5_000}));
+        let stalled = sender.send_request(request(NOISY, body)).await.unwrap();
+        assert_eq!(stalled.status(), 200);
+        until_a_permit_is_free(&remote).await;
+        assert!(eventually(stalled.collect()).await.is_err());
+    }
+    cluster.running(1).await;
+}
