@@ -15,7 +15,10 @@ use starling_actors::{
     generate::{GenerateError, ServedModel},
     route::budget::Standing,
 };
-use starling_cluster::mesh::Mesh;
+use starling_cluster::{
+    discovery::{InstanceKind, Lifecycle},
+    mesh::Mesh,
+};
 use starling_gateway::{Backend, Call, Generation, Readiness, View, Who};
 use starling_ids::ModelId;
 
@@ -120,9 +123,16 @@ impl Backend for NodeBackend {
     }
 
     fn readiness(&self) -> Readiness {
-        if self.ready.load(Ordering::Acquire) {
-            return Readiness::Ready;
+        if !self.ready.load(Ordering::Acquire) {
+            return Readiness::NotReady("the node is starting".to_owned());
         }
-        Readiness::NotReady("the node is starting".to_owned())
+        let snapshot = self.mesh.snapshot();
+        let mut instances = snapshot.node(self.mesh.node()).into_iter().flat_map(|node| &node.record.instances);
+        match instances
+            .find(|instance| instance.kind == InstanceKind::Worker && instance.lifecycle == Lifecycle::Warming)
+        {
+            Some(worker) => Readiness::NotReady(format!("the engine of {} is unavailable", worker.endpoint)),
+            None => Readiness::Ready,
+        }
     }
 }

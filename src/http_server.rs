@@ -11,7 +11,7 @@ use std::{
 };
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
-use starling_cluster::supervise::{Handle, Restart, SuperviseError, SupervisorHandle, child};
+use starling_cluster::supervise::{FailureSignal, Handle, Restart, SuperviseError, SupervisorHandle, child};
 use starling_gateway::{Backend, DrainReport, Gateway, GatewayConfig, GatewayError, MetricsRender};
 use tokio::{sync::watch, task::JoinSet};
 
@@ -128,7 +128,7 @@ impl Actor for Server {
         };
         let (stop, mut stopped) = watch::channel(false);
         let mut serving = JoinSet::new();
-        serving.spawn(async move {
+        serving.spawn(FailureSignal::new(&myself).monitor(async move {
             let shutdown = async move {
                 // The sender is gone only with the actor, and then this task is too.
                 stopped.wait_for(|stop| *stop).await.ok();
@@ -137,7 +137,7 @@ impl Actor for Server {
             if myself.send_message(HttpMsg::Ended(report)).is_err() {
                 tracing::debug!("the HTTP server ended after its actor");
             }
-        });
+        }));
         Ok(State { stop, asked: Vec::new(), ended: None, _serving: serving })
     }
 

@@ -13,6 +13,7 @@ pub use starling_engine::{
     TokenizerBundle,
     backend::{Backend, Batch, BatchItem, BlockSlot, Computed, Row},
     core::CoreEngine,
+    stall::report_progress,
 };
 pub use starling_ids::TokenId;
 

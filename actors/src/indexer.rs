@@ -21,7 +21,10 @@ use std::{
 
 use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_cluster::stream::{Context, Opened, StreamError};
+use starling_cluster::{
+    stream::{Context, Opened, StreamError},
+    supervise::FailureSignal,
+};
 use starling_ids::{Incarnation, RequestId, WorkerId};
 use tokio::task::{AbortHandle, JoinSet};
 
@@ -65,6 +68,7 @@ pub(crate) struct IndexerState {
     following: HashMap<WorkerId, (Incarnation, AbortHandle)>,
     /// The watcher of the directory and one subscription per worker; aborted with the state.
     tasks: JoinSet<()>,
+    signal: FailureSignal,
     /// Whether a message about the directory waits.
     told: Arc<AtomicBool>,
     warned: Vec<(WorkerId, String)>,
@@ -81,10 +85,11 @@ impl Actor for Indexer {
         args: IndexerArgs,
     ) -> Result<IndexerState, ActorProcessingErr> {
         args.knowledge.clear();
+        let signal = FailureSignal::new(&myself);
         let mut tasks = JoinSet::new();
         let told = Arc::new(AtomicBool::new(false));
-        tasks.spawn(watch_directory(args.view.clone(), told.clone(), myself));
-        Ok(IndexerState { args, following: HashMap::new(), tasks, told, warned: Vec::new() })
+        tasks.spawn(signal.monitor(watch_directory(args.view.clone(), told.clone(), myself)));
+        Ok(IndexerState { args, following: HashMap::new(), tasks, signal, told, warned: Vec::new() })
     }
 
     async fn handle(
@@ -129,7 +134,7 @@ impl IndexerState {
             match knowledge.follow_as(worker, incarnation, silent) {
                 Ok(token) => {
                     let target = Target { worker: worker.clone(), incarnation, token };
-                    let task = self.tasks.spawn(subscribe_for_ever(self.args.clone(), target));
+                    let task = self.tasks.spawn(self.signal.monitor(subscribe_for_ever(self.args.clone(), target)));
                     self.following.insert(worker.clone(), (incarnation, task));
                 }
                 Err(error) => tracing::warn!(%worker, %error, "worker is not indexed"),
@@ -243,6 +248,8 @@ enum Refusal {
 
 /// Takes a frame in; what to ask the worker about it, if anything.
 fn take(knowledge: &Knowledge, target: &Target, frame: &[u8]) -> Result<Option<BucketAsk>, Refusal> {
+    // The shard also writes to the index. Propagating its panic restarts the indexer, which rebuilds the index.
+    assert!(!knowledge.is_poisoned(), "a panic poisoned the prefix index");
     let (worker, token) = (&target.worker, target.token);
     let own = |of: &WorkerId| if of == worker { Ok(()) } else { Err(Refusal::Stranger(of.clone())) };
     match rmp_serde::from_slice(frame)? {

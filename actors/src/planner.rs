@@ -131,7 +131,7 @@ impl Actor for Planner {
         shared: Arc<PlannerShared>,
     ) -> Result<PlannerState, ActorProcessingErr> {
         *lock(&shared.board) = Board::default();
-        let (tasks, told) = (TaskOwner::new(2), Arc::<AtomicBool>::default());
+        let (tasks, told) = (TaskOwner::new(2, &myself), Arc::<AtomicBool>::default());
         if !tasks.tasks().spawn(tick(shared.rules.interval, told.clone(), myself)) {
             return Err("nobody says when to look".into());
         }

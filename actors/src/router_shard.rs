@@ -16,10 +16,7 @@ mod mind;
 mod tests;
 mod waiting;
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
@@ -27,7 +24,7 @@ use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_cluster::{
     discovery::{Instance, InstanceKind},
     stream::{Context, Fault, FaultKind, Incoming, StreamHandler, StreamRx, StreamTx},
-    supervise::{Handle, TaskOwner, Tasks},
+    supervise::{Handle, StateLock, TaskOwner, Tasks},
 };
 use starling_ids::{Metric, ModelId, NodeId, RequestId};
 use tokio::sync::Notify;
@@ -118,22 +115,22 @@ impl ShardShared {
     /// Asks every request to go on elsewhere; how many there are.
     #[cfg(test)]
     pub(crate) fn ask_all_to_leave(&self) -> usize {
-        self.seat.now().map_or(0, |face| lock(&face.mind).ask_all_to_leave())
+        self.seat.now().and_then(|face| Some(face.mind.lock()?.ask_all_to_leave())).unwrap_or(0)
     }
 
     /// Reservations held now; none while it is being restarted.
     pub(crate) fn reservations(&self) -> usize {
-        self.seat.now().map_or(0, |face| lock(&face.mind).desks.reservations())
+        self.seat.now().and_then(|face| Some(face.mind.lock()?.desks.reservations())).unwrap_or(0)
     }
 
     /// Requests that wait for a worker with room; none while it is being restarted.
     pub(crate) fn waiting(&self) -> usize {
-        self.seat.now().map_or(0, |face| lock(&face.mind).waiting())
+        self.seat.now().and_then(|face| Some(face.mind.lock()?.waiting())).unwrap_or(0)
     }
 
     /// What came and went since its life began; `None` while it is being restarted.
     pub(crate) fn seen(&self) -> Option<SeenAll> {
-        self.seat.now().map(|face| lock(&face.mind).seen())
+        self.seat.now().and_then(|face| Some(face.mind.lock()?.seen()))
     }
 
     /// Takes no new slots; other shards do.
@@ -170,7 +167,7 @@ impl ractor::Message for ShardMsg {}
 /// The face of a living shard.
 #[derive(Debug)]
 pub(crate) struct Face {
-    mind: Arc<Mutex<Mind>>,
+    mind: Arc<StateLock<Mind>>,
     tasks: Tasks,
     /// Told when somebody begins to wait.
     waits: Arc<Notify>,
@@ -182,7 +179,7 @@ pub(crate) struct RouterShard;
 /// What one life owns.
 pub(crate) struct ShardState {
     _seated: Seated<Face>,
-    mind: Arc<Mutex<Mind>>,
+    mind: Arc<StateLock<Mind>>,
     _tasks: TaskOwner,
 }
 
@@ -193,13 +190,13 @@ impl Actor for RouterShard {
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<ShardMsg>,
+        myself: ActorRef<ShardMsg>,
         shared: Arc<ShardShared>,
     ) -> Result<ShardState, ActorProcessingErr> {
         let mind = Mind::new(shared.rules.clone(), &shared.knowledge, rand::random())?;
-        let mind = Arc::new(Mutex::new(mind));
+        let tasks = TaskOwner::new(RESERVATIONS_MAX, &myself);
+        let mind = Arc::new(StateLock::new(mind, tasks.tasks().failure_signal()));
         shared.knowledge.repeat_reports();
-        let tasks = TaskOwner::new(RESERVATIONS_MAX);
         let face = Face { mind: mind.clone(), tasks: tasks.tasks(), waits: Arc::default() };
         if !face.tasks.spawn(pump(Arc::downgrade(&mind), shared.view.clone(), face.waits.clone())) {
             return Err("the queue is not looked after".into());
@@ -222,13 +219,13 @@ impl Actor for RouterShard {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             ShardMsg::Explain(request, reply) => {
-                let receipts = lock(&state.mind).explain(request);
+                let receipts = state.mind.lock().ok_or("the routing state is poisoned")?.explain(request);
                 // An asker that has gone needs no answer.
                 reply.send(receipts).ok();
                 Ok(())
             }
             ShardMsg::Newest(count, reply) => {
-                let newest = lock(&state.mind).newest(count);
+                let newest = state.mind.lock().ok_or("the routing state is poisoned")?.newest(count);
                 // As above.
                 reply.send(newest).ok();
                 Ok(())
@@ -285,7 +282,6 @@ struct Reserved {
 fn decide(shared: &ShardShared, peer: &NodeId, context: &Context, body: &[u8]) -> Result<(Arc<Face>, Outcome), Fault> {
     let request: RouteRequest = rmp_serde::from_slice(body)
         .map_err(|error| Fault::new(FaultKind::Invalid, format!("the question cannot be read: {error}")))?;
-    let restarting = || Fault::new(FaultKind::Unavailable, "the router shard is starting");
     let face = shared.seat.now().ok_or_else(restarting)?;
     let catalog = shared.view.catalog();
     let served = catalog.models.get(&request.model).ok_or_else(|| mind::unserved(&request.model))?;
@@ -299,7 +295,7 @@ fn decide(shared: &ShardShared, peer: &NodeId, context: &Context, body: &[u8]) -
         origin: shared.view.mesh().snapshot().node(peer).map(|node| node.record.clone()),
         request,
     };
-    let mut mind = lock(&face.mind);
+    let mut mind = face.mind.lock().ok_or_else(restarting)?;
     mind.sync(&catalog, now);
     let model = question.request.model.clone();
     let (answer, letters) = mind.decide(question, &overlaps, now);
@@ -314,7 +310,7 @@ fn decide(shared: &ShardShared, peer: &NodeId, context: &Context, body: &[u8]) -
 }
 
 /// A decision with its guard: dropped, it is given back.
-fn reserved(mind: &Arc<Mutex<Mind>>, model: ModelId, (decision, receipt): Grant) -> Result<Reserved, Fault> {
+fn reserved(mind: &Arc<StateLock<Mind>>, model: ModelId, (decision, receipt): Grant) -> Result<Reserved, Fault> {
     let Decision { ticket, worker, incarnation, hit_blocks, source, .. } = decision;
     let guard = Reservation::new(mind.clone(), model, ticket);
     metrics::counter!(Metric::RouterHitPredicted.name()).increment(u64::from(hit_blocks));
@@ -325,7 +321,7 @@ fn reserved(mind: &Arc<Mutex<Mind>>, model: ModelId, (decision, receipt): Grant)
 }
 
 /// Tells those that waited. Never under the lock: what nobody waits for any more is given back here.
-fn post(mind: &Arc<Mutex<Mind>>, letters: Vec<Letter>) {
+fn post(mind: &Arc<StateLock<Mind>>, letters: Vec<Letter>) {
     for Letter { to, model, verdict } in letters {
         let verdict = verdict.and_then(|grant| reserved(mind, model, grant));
         if let Err(unread) = to.send(verdict) {
@@ -337,7 +333,7 @@ fn post(mind: &Arc<Mutex<Mind>>, letters: Vec<Letter>) {
 /// Holds a reservation until its stream ends in whatever way, and hears meanwhile how the request gets on.
 async fn hold(guard: Reservation, tx: StreamTx, mut rx: StreamRx, context: Context) {
     let limit = context.time_left.saturating_add(GRACE).min(Duration::from_secs(86_400));
-    let leave = lock(&guard.mind).listens(&guard.model, guard.ticket);
+    let Some(leave) = guard.mind.lock().map(|mut mind| mind.listens(&guard.model, guard.ticket)) else { return };
     let listening = async {
         // The holder's half ends in every case: with an end, by its drop, or with its link. A cancel of ours would overtake
         // the last note and is not looked at.
@@ -368,20 +364,20 @@ async fn hold(guard: Reservation, tx: StreamTx, mut rx: StreamRx, context: Conte
 /// One reservation at a desk; dropping it gives it back.
 #[derive(Debug)]
 struct Reservation {
-    mind: Arc<Mutex<Mind>>,
+    mind: Arc<StateLock<Mind>>,
     model: ModelId,
     ticket: Ticket,
 }
 
 impl Reservation {
-    fn new(mind: Arc<Mutex<Mind>>, model: ModelId, ticket: Ticket) -> Self {
+    fn new(mind: Arc<StateLock<Mind>>, model: ModelId, ticket: Ticket) -> Self {
         metrics::gauge!(Metric::RouterReservations.name()).increment(1.0);
         Self { mind, model, ticket }
     }
 
     fn note(&self, note: RouteNote) {
         let ended = matches!(note, RouteNote::Ended(_));
-        let mut mind = lock(&self.mind);
+        let Some(mut mind) = self.mind.lock() else { return };
         let now = mind.now();
         if let RouteNote::Ended(outcome) = &note {
             mind.ended(&self.model, outcome);
@@ -414,13 +410,13 @@ fn turn_breaker(desk: &mut Desk, ticket: Ticket, note: RouteNote, now: Duration)
 impl Drop for Reservation {
     fn drop(&mut self) {
         metrics::gauge!(Metric::RouterReservations.name()).decrement(1.0);
-        let letters = lock(&self.mind).release(&self.model, self.ticket);
+        let Some(letters) = self.mind.lock().map(|mut mind| mind.release(&self.model, self.ticket)) else { return };
         post(&self.mind, letters);
     }
 }
 
-fn lock(mind: &Mutex<Mind>) -> MutexGuard<'_, Mind> {
-    mind.lock().unwrap_or_else(PoisonError::into_inner)
+fn restarting() -> Fault {
+    Fault::new(FaultKind::Unavailable, "the router shard is starting")
 }
 
 /// Shows how good decisions about a model were, as far as they were looked into.

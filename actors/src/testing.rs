@@ -4,7 +4,7 @@ use std::{
     collections::{HashMap, HashSet, VecDeque},
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -34,6 +34,8 @@ use crate::{
 pub(crate) const PANIC_TOKEN: TokenId = 6_666;
 /// A prompt with this token makes the engine end that sequence with an error.
 pub(crate) const ERROR_TOKEN: TokenId = 4_444;
+/// A prompt with this token blocks the engine's step, reporting progress, while [`TestModel::long_step`] is set.
+pub(crate) const LONG_STEP_TOKEN: TokenId = 5_555;
 const BLOCK_TOKENS: usize = 16;
 const CONTEXT: u32 = 4_096;
 
@@ -47,6 +49,7 @@ pub(crate) struct TestModel {
     pub(crate) waiting_max: u32,
     /// The most sequences that any engine of this model had at one time.
     pub(crate) peak: Arc<AtomicUsize>,
+    pub(crate) long_step: Arc<AtomicBool>,
     pub(crate) card: ModelCard,
     pub(crate) bundle: TokenizerBundle,
 }
@@ -78,6 +81,7 @@ impl TestModel {
             sequences_max: 64,
             waiting_max: 64,
             peak: Arc::default(),
+            long_step: Arc::default(),
             card,
             bundle,
         }
@@ -108,6 +112,7 @@ impl LoadedModel for TestModel {
         Box::new(TestEngine {
             capabilities,
             peak: self.peak.clone(),
+            long_step: self.long_step.clone(),
             takes: self.step_takes,
             prefill_takes: self.prefill_takes,
             waiting: VecDeque::new(),
@@ -128,6 +133,7 @@ struct Running {
 struct TestEngine {
     capabilities: Capabilities,
     peak: Arc<AtomicUsize>,
+    long_step: Arc<AtomicBool>,
     takes: Duration,
     prefill_takes: Duration,
     waiting: VecDeque<SequenceRequest>,
@@ -197,6 +203,10 @@ impl Engine for TestEngine {
         for running in &mut self.running {
             let prompt = &running.request.prompt;
             assert!(!prompt.contains(&PANIC_TOKEN), "the engine was asked to panic");
+            while prompt.contains(&LONG_STEP_TOKEN) && self.long_step.load(Ordering::SeqCst) {
+                starling_engine::stall::report_progress();
+                std::thread::park_timeout(Duration::from_millis(10));
+            }
             let first = running.sampled == running.request.answered;
             running.sampled += 1;
             self.load.tokens_generated += 1;
@@ -321,7 +331,7 @@ impl Rig {
         rig
     }
 
-    async fn heard(&self, count: u16) {
+    pub(crate) async fn heard(&self, count: u16) {
         within("ready", self.node.ready()).await;
         eventually("every worker heard", || self.node.heard() == usize::from(count)).await;
         // Without it the first requests are decided by their client, and not counted.

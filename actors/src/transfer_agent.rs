@@ -127,6 +127,10 @@ pub(crate) struct AgentFace {
 }
 
 impl AgentFace {
+    fn has_failed(&self) -> bool {
+        self.fabric.has_failed() || self.regions.is_poisoned() || self.sessions.is_poisoned()
+    }
+
     /// How peers reach a worker's memory.
     pub(crate) fn describe(&self, memory: &KvMemory, layout: u64) -> Result<Descriptor, TransferError> {
         let mut regions = lock(&self.regions);
@@ -208,6 +212,9 @@ impl Actor for TransferAgent {
     ) -> Result<(), ActorProcessingErr> {
         match message {
             AgentMsg::Sweep => {
+                if state.face.has_failed() {
+                    return Err("the KV listener exited or a panic poisoned the transfer state".into());
+                }
                 let mut workers = lock(&state.shared.workers);
                 workers.retain(|worker| worker.strong_count() > 0);
                 let living: Vec<_> = workers.iter().filter_map(Weak::upgrade).collect();

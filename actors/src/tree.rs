@@ -28,7 +28,7 @@ use starling_cluster::{
     stream::{Fault, FaultKind},
     supervise::{Handle, Policy, Restart, SuperviseError, SupervisorHandle, child},
 };
-use starling_engine::{LoadedModel, simulated::faults::Fault as EngineFault};
+use starling_engine::{LoadedModel, simulated::faults::Fault as EngineFault, stall::StallConfig};
 use starling_ids::{BlockHash, ModelId, NodeId, RequestId, WorkerId};
 use starling_kv::{tier::TierOptions, transport::Ways};
 use thiserror::Error;
@@ -76,6 +76,8 @@ pub struct EngineManner {
     pub fault: EngineFault,
     /// LoRA adapters that they have.
     pub adapters: Vec<String>,
+    /// When an engine counts as hung.
+    pub stall: StallConfig,
 }
 
 /// Which parts of the cast a node runs.
@@ -300,7 +302,8 @@ impl Node {
         knowledge: &Arc<Knowledge>,
         rules: ShardRules,
     ) -> Result<Arc<ShardShared>, NodeError> {
-        let supervisor = self.mesh.supervisor().child_supervisor("router", Policy::default()).await?;
+        // Clients can route without a shard, so requests that keep crashing a scorer must not shut the node down.
+        let supervisor = self.mesh.supervisor().child_supervisor("router", Policy::without_escalation()).await?;
         self.supervisors.push(supervisor.clone());
         let args = IndexerArgs { view: view.clone(), knowledge: knowledge.clone() };
         let make = move || (Indexer, args.clone());

@@ -5,6 +5,7 @@
 
 use std::{
     collections::BTreeSet,
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, PoisonError, Weak},
     time::Duration,
 };
@@ -55,7 +56,7 @@ impl View {
             read: ArcSwapOption::empty(),
             changes: watch::Sender::new(0),
             fetching: Mutex::default(),
-            tasks: TaskOwner::new(FETCHES_MAX + 1),
+            tasks: TaskOwner::isolated(FETCHES_MAX + 1),
         });
         let follower = follow(Arc::downgrade(&view), mesh.watch());
         if !view.tasks.tasks().spawn(follower) {
@@ -126,7 +127,8 @@ async fn follow(view: Weak<View>, mut snapshots: watch::Receiver<Arc<Snapshot>>)
     loop {
         let Some(strong) = view.upgrade() else { return };
         strong.changed();
-        drop(strong.catalog());
+        // No actor restarts this task. The catalog is rebuilt from each snapshot, so a panic leaves no partial state.
+        drop(catch_unwind(AssertUnwindSafe(|| strong.catalog())));
         drop(strong);
         if snapshots.changed().await.is_err() {
             return;

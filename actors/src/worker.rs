@@ -10,6 +10,7 @@
 
 mod blocks;
 mod doors;
+mod engine_handle;
 mod engine_thread;
 mod forward;
 mod guide;
@@ -24,6 +25,7 @@ mod source;
 mod takeover;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 
 use std::{
     collections::BTreeMap,
@@ -32,6 +34,7 @@ use std::{
         atomic::{AtomicBool, AtomicU64, Ordering},
         mpsc::sync_channel,
     },
+    time::Duration,
 };
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
@@ -47,7 +50,7 @@ use starling_engine::{
 };
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::tier::TierOptions;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::{
     announce::{announce, withdraw},
@@ -70,8 +73,9 @@ pub(crate) use leaving::{Arrivals, Leaving, LentLive};
 pub(crate) use port::{AnswerStart, CancelGuard, Command, Delivery, Port, Submission};
 
 use doors::{EventsDoor, GenerateDoor};
-use engine_thread::{EngineArgs, EngineNews, EngineThread};
-use port::{COMMANDS_MAX, Cancels, Pulse};
+use engine_handle::{ENGINES_MAX, EngineThread};
+use engine_thread::{EngineArgs, EngineNews};
+use port::{COMMANDS_MAX, Cancels};
 
 /// Streams of one worker, requests and subscribers together.
 const STREAMS_MAX: usize = 16_384;
@@ -110,6 +114,9 @@ pub struct WorkerShared {
     pub(crate) lifecycle: watch::Sender<Lifecycle>,
     /// Lives of the actor in this process.
     epoch: AtomicU64,
+    stall_timeout: Duration,
+    /// Bounds the memory held by abandoned engine threads.
+    engine_slots: Arc<Semaphore>,
     handle: Handle<WorkerMsg>,
 }
 
@@ -130,7 +137,7 @@ impl WorkerShared {
         if let Some(disk) = &mut tiers.disk {
             disk.folder.push(format!("worker-{index}"));
         }
-        let EngineManner { kv_silent, fault, adapters } = manner;
+        let EngineManner { kv_silent, fault, adapters, stall } = manner;
         let faults = (role.engine == SIMULATED).then(FaultSwitch::default);
         if let Some(switch) = &faults {
             switch.set(fault);
@@ -154,6 +161,8 @@ impl WorkerShared {
             in_flight: watch::channel(0).0,
             lifecycle: watch::channel(Lifecycle::Joining).0,
             epoch: AtomicU64::new(0),
+            stall_timeout: stall.timeout,
+            engine_slots: Arc::new(Semaphore::new(ENGINES_MAX)),
             handle: Handle::new(),
         });
         mesh.endpoints().serve(names::worker_generate(index), Arc::new(GenerateDoor(shared.clone())));
@@ -280,6 +289,8 @@ impl WorkerShared {
 pub(crate) enum WorkerMsg {
     /// Its engine thread has news.
     Engine(EngineNews),
+    /// The engine thread has stopped making progress.
+    Stalled,
 }
 
 impl ractor::Message for WorkerMsg {}
@@ -321,7 +332,7 @@ impl Actor for Worker {
         if !shared.draining.load(Ordering::SeqCst) {
             shared.publish(Lifecycle::Warming, None);
         }
-        let tasks = TaskOwner::new(STREAMS_MAX);
+        let tasks = TaskOwner::new(STREAMS_MAX, &myself);
         let (commands, inbox) = sync_channel(COMMANDS_MAX);
         let (returns, kv) = (Returns::new(commands.clone()), Arc::new(OnceLock::new()));
         let (load_sender, load) = watch::channel(first_report(&shared));
@@ -331,13 +342,14 @@ impl Actor for Worker {
             cancels: Arc::new(Cancels::default()),
             load,
             tiers: tiers_seen,
-            pulse: Arc::new(Pulse::new()),
+            watchdog: Arc::default(),
             limits: Arc::new(OnceLock::new()),
             kv: kv.clone(),
             tasks: tasks.tasks(),
             next_key: AtomicU64::new(0),
             lives: Arc::default(),
         });
+        port.tasks.spawn(report_stall(port.clone(), shared.stall_timeout, myself.clone()));
         let args = EngineArgs {
             worker: shared.id.clone(),
             incarnation: shared.incarnation,
@@ -345,7 +357,7 @@ impl Actor for Worker {
             commands: inbox,
             cancels: port.cancels.clone(),
             load: load_sender,
-            pulse: port.pulse.clone(),
+            watchdog: port.watchdog.clone(),
             limits: port.limits.clone(),
             tiers: shared.tiers.clone(),
             tiers_told,
@@ -359,7 +371,7 @@ impl Actor for Worker {
             // An actor that has ended needs no news.
             tell: Box::new(move |news| drop(myself.send_message(WorkerMsg::Engine(news)))),
         };
-        let engine = EngineThread::start(args, commands)?;
+        let engine = EngineThread::start(args, commands, shared.engine_slots.clone())?;
         let entry = WarmingEntry(shared.clone());
         Ok(WorkerState { _seated: shared.seat.sit(port), _engine: engine, _tasks: tasks, _entry: entry })
     }
@@ -387,9 +399,20 @@ impl Actor for Worker {
                 tracing::info!(worker = %shared.id, reason, "worker waits for its engine");
                 Ok(())
             }
+            WorkerMsg::Stalled => {
+                shared.model.recover_from_stall();
+                let timeout = shared.stall_timeout;
+                Err(format!("the engine made no progress within --engine-stall-timeout ({timeout:?})").into())
+            }
             WorkerMsg::Engine(EngineNews::Ended(reason)) => Err(format!("the engine ended: {reason}").into()),
         }
     }
+}
+
+async fn report_stall(port: Arc<Port>, timeout: Duration, worker: ActorRef<WorkerMsg>) {
+    port.watchdog.wait_for_stall(timeout, &port.commands).await;
+    // Fails only if the worker has already stopped.
+    worker.send_message(WorkerMsg::Stalled).ok();
 }
 
 fn first_report(shared: &WorkerShared) -> LoadReport {

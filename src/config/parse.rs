@@ -28,6 +28,7 @@ use starling_engine::{
     Activations, EngineKind, KernelChoice,
     sidecar::{Dialect, ServerOptions},
     simulated::Timing,
+    stall::StallConfig,
 };
 use starling_gateway::{Limits, RequestLimits};
 use starling_kv::transport::TransportKind;
@@ -270,7 +271,19 @@ impl Reader<'_> {
         if adapters.len() > 64 || !adapters.iter().all(good) {
             return Err(self.wrong("adapters"));
         }
-        Ok(EngineManner { kv_silent: off || silent, fault: self.parsed("fault")?.unwrap_or_default(), adapters })
+        Ok(EngineManner {
+            kv_silent: off || silent,
+            fault: self.parsed("fault")?.unwrap_or_default(),
+            adapters,
+            stall: self.stall()?,
+        })
+    }
+
+    fn stall(&self) -> Result<StallConfig, ConfigError> {
+        Ok(StallConfig {
+            timeout: Duration::from_secs(self.number("engine-stall-timeout", 1..=86_400)?),
+            min_prefill_rate: self.number("engine-min-prefill-rate", 1..=10_000_000)?,
+        })
     }
 
     /// Which roles.
@@ -325,7 +338,7 @@ impl Reader<'_> {
             let text = "engine-replay: give --engine-events as well, which it completes".to_owned();
             return Err(ConfigError::Together(text));
         }
-        Ok(Some(ServerOptions { dialect, url, events, replay, key_file }))
+        Ok(Some(ServerOptions { dialect, url, events, replay, key_file, stall: self.stall()? }))
     }
 
     /// How many workers. There is one in front of a server: more would be the same one.

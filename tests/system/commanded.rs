@@ -11,7 +11,7 @@ async fn fault(cluster: &Cluster, at: &Node, args: [&str; 2]) -> Output {
 }
 
 /// Commands a fault; what the verb says.
-async fn commanded(cluster: &Cluster, at: &Node, args: [&str; 2]) -> String {
+pub(crate) async fn commanded(cluster: &Cluster, at: &Node, args: [&str; 2]) -> String {
     let done = fault(cluster, at, args).await;
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     String::from_utf8(done.stdout).unwrap()

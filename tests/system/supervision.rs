@@ -1,10 +1,14 @@
-//! A panic in any actor restarts that actor, and the node keeps serving.
+//! A panic in any actor restarts that actor, and the node keeps serving. A hung engine is taken out of service.
 
 use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Node, PATIENCE, ask, until};
+use crate::{
+    commanded::commanded,
+    foreign::{Foreign, Wrong},
+    harness::{Cluster, Node, PATIENCE, ask, ask_long, client, model, until},
+};
 
 async fn actors(cluster: &Cluster, node: &Node) -> Vec<Value> {
     let all = cluster.rows("actors", node).await;
@@ -59,4 +63,91 @@ async fn a_panic_in_any_actor_restarts_it_and_the_node_serves_on() {
 /// A last request through the gateway, after all faults, with both nodes as members.
 async fn peer_chat(node: &Node, peer: &Node) -> (u16, Value) {
     node.chat(&ask(&peer.model, "all done", 4)).await
+}
+
+const WORKER: [&str; 6] = ["--role", "worker", "--http", "127.0.0.1:0", "--engine-stall-timeout", "3"];
+
+async fn health(node: &Node) -> u16 {
+    client().get(node.url("/health")).send().await.unwrap().status().as_u16()
+}
+
+async fn worker_restarts(node: &Node) -> u64 {
+    node.metric("starling_actor_restarts_total", "worker").await as u64
+}
+
+/// Waits until both the worker's `/health` and `starling instances` report the given readiness.
+async fn wait_for_readiness(cluster: &Cluster, front: &Node, worker: &Node, ready: bool) {
+    let status = if ready { 200 } else { 503 };
+    until(&format!("{} has readiness {ready}", worker.name), PATIENCE, async || {
+        let rows = cluster.rows("instances", front).await;
+        let row = rows.as_array().into_iter().flatten().find(|row| row["node"] == worker.name.as_str());
+        row.is_some_and(|row| (row["routable"] == "yes") == ready) && health(worker).await == status
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_engine_fails_readiness_restarts_and_its_stream_fails_over() {
+    let cluster = Cluster::new().await;
+    let front = cluster.up("front", &["--role", "router,gateway"]).await;
+    let hung = cluster.join("hung", &[&front.address], &[&WORKER[..], &["--fault", "slow=50"]].concat()).await;
+    wait_for_readiness(&cluster, &front, &hung, true).await;
+    let request = ask_long(&hung.model, "a story", 200);
+    let mut stream = front.stream(&request).await;
+    let first = stream.first_text().await;
+    let _healthy = cluster.join("healthy", &[&front.address], &WORKER).await;
+
+    commanded(&cluster, &front, ["hung/0", "hang"]).await;
+    let rest = stream.rest().await;
+    assert!(rest.done && rest.error.is_none(), "{rest:?}");
+    assert_eq!(first + &rest.text, front.stream(&request).await.rest().await.text);
+    until("the worker restarts", PATIENCE, async || worker_restarts(&hung).await > 0).await;
+    wait_for_readiness(&cluster, &front, &hung, false).await;
+    assert_eq!(health(&front).await, 200);
+
+    commanded(&cluster, &front, ["hung/0", "none"]).await;
+    wait_for_readiness(&cluster, &front, &hung, true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
+    let cluster = Cluster::new().await;
+    let front = cluster.up("front", &["--role", "router,gateway"]).await;
+    let join = async |name, server: &Foreign| {
+        let url = server.url();
+        let path = model();
+        let engine = ["--engine", "vllm", "--engine-url", &url, "--model", path.to_str().unwrap()];
+        cluster.join(name, &[&front.address], &[&WORKER[..], &engine].concat()).await
+    };
+    let hung_server = Foreign::start();
+    hung_server.pace(Duration::from_millis(300));
+    let hung = join("hung", &hung_server).await;
+    wait_for_readiness(&cluster, &front, &hung, true).await;
+    let mut stream = front.stream(&ask_long(&hung.model, "a story", 200)).await;
+    stream.first_text().await;
+    let healthy_server = Foreign::start();
+    let _healthy = join("healthy", &healthy_server).await;
+
+    hung_server.set(Wrong::Hang(0));
+    let rest = stream.rest().await;
+    assert!(rest.done && rest.error.is_none(), "{rest:?}");
+    wait_for_readiness(&cluster, &front, &hung, false).await;
+
+    hung_server.set(Wrong::Nothing);
+    wait_for_readiness(&cluster, &front, &hung, true).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn suspended_process_does_not_restart_its_engine() {
+    let cluster = Cluster::new().await;
+    let node = cluster.up("one", &["--engine-stall-timeout", "2"]).await;
+    let mut stream = node.stream(&ask_long(&node.model, "a story", 200)).await;
+    stream.first_text().await;
+    node.signal("STOP").await;
+    // The injected fault: a suspension longer than the stall timeout.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    node.signal("CONT").await;
+    let rest = stream.rest().await;
+    assert!(rest.done && rest.error.is_none(), "{rest:?}");
+    assert_eq!(worker_restarts(&node).await, 0);
 }

@@ -191,6 +191,9 @@ impl<B: Backend> Engine for CoreEngine<B> {
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
+        if self.lower.has_failed() {
+            return Err(EngineError::Step("a KV offloading thread panicked".to_owned()));
+        }
         // Whoever wanted to know has asked.
         self.faults.clear();
         self.drop_overwritten();

@@ -19,6 +19,7 @@ pub mod sampling;
 pub mod scheduler;
 pub mod sidecar;
 pub mod simulated;
+pub mod stall;
 
 pub use bundle::{Drawing, TokenizerBundle};
 pub use contract::{

@@ -124,6 +124,8 @@ pub trait LoadedModel: Send + Sync {
     fn bundle(&self) -> &TokenizerBundle;
     /// A new engine with its own KV pool.
     fn engine(&self) -> Box<dyn Engine>;
+    /// Replaces shared resources that a hung engine may hold forever, so that other engines can run.
+    fn recover_from_stall(&self) {}
     /// Does what takes long about a guide, before a sequence with it is submitted. Blocks meanwhile: a second at worst, half a
     /// second more for a model's first.
     ///

@@ -272,6 +272,7 @@ impl Knowledge {
         let mut inner = self.write();
         inner.followed.clear();
         self.index.clear();
+        self.inner.clear_poison();
         self.gauge();
     }
 
@@ -444,6 +445,11 @@ impl Knowledge {
         followed.report = Some((now, report));
         inner.fresh.insert(worker.clone());
         Ok(())
+    }
+
+    /// Whether a writer panicked since the last [`Self::clear`].
+    pub(crate) fn is_poisoned(&self) -> bool {
+        self.inner.is_poisoned()
     }
 
     fn gauge(&self) {

@@ -10,10 +10,10 @@ use std::{
     time::Duration,
 };
 
-use starling_cluster::discovery::Lifecycle;
+use starling_cluster::{discovery::Lifecycle, supervise::StateLock};
 use starling_ids::{ModelId, NodeId};
 
-use super::{Mind, ShardShared, lock};
+use super::{Mind, ShardShared};
 use crate::route::{
     catalog::{Catalog, PARTS},
     spread::WINDOW,
@@ -80,7 +80,7 @@ impl Standing {
 }
 
 /// Publishes the shard's entry, and again when something about it changes. Ends with the shard's life.
-pub(super) async fn keep(mind: Weak<Mutex<Mind>>, shared: Arc<ShardShared>) {
+pub(super) async fn keep(mind: Weak<StateLock<Mind>>, shared: Arc<ShardShared>) {
     if !shared.standing.is_warm() {
         shared.publish();
         warm(&shared).await;
@@ -91,7 +91,7 @@ pub(super) async fn keep(mind: Weak<Mutex<Mind>>, shared: Arc<ShardShared>) {
         tokio::time::sleep(WINDOW).await;
         let Some(mind) = mind.upgrade() else { return };
         let catalog = shared.view.catalog();
-        let wishes = lock(&mind).wishes(&catalog);
+        let Some(wishes) = mind.lock().map(|mut mind| mind.wishes(&catalog)) else { return };
         drop(mind);
         if shared.standing.wish(wishes) {
             shared.publish();

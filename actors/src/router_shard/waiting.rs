@@ -5,12 +5,15 @@
 //! request tells: reports, new workers, time that is over.
 
 use std::{
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use bytes::Bytes;
-use starling_cluster::stream::{Context, Fault, FaultKind, StreamRx, StreamTx};
+use starling_cluster::{
+    stream::{Context, Fault, StreamRx, StreamTx},
+    supervise::StateLock,
+};
 use starling_ids::{Metric, ModelId};
 use tokio::{
     sync::{Notify, oneshot},
@@ -18,9 +21,9 @@ use tokio::{
 };
 
 use super::{
-    Outcome, Reserved, hold, lock,
+    Outcome, Reserved, hold,
     mind::{Mind, Verdict},
-    post,
+    post, restarting,
 };
 use crate::{route::queue::Place, view::View};
 
@@ -37,7 +40,12 @@ pub(super) struct Waiting {
 }
 
 impl Waiting {
-    pub(super) fn new(mind: &Arc<Mutex<Mind>>, model: ModelId, place: Place, turn: oneshot::Receiver<Verdict>) -> Self {
+    pub(super) fn new(
+        mind: &Arc<StateLock<Mind>>,
+        model: ModelId,
+        place: Place,
+        turn: oneshot::Receiver<Verdict>,
+    ) -> Self {
         metrics::gauge!(Metric::RouterQueueDepth.name()).increment(1.0);
         // The place goes before the ear: whoever is handed room listens.
         Self { _place: PlaceGuard { mind: mind.clone(), model, place }, turn }
@@ -53,7 +61,7 @@ impl Waiting {
 }
 
 struct PlaceGuard {
-    mind: Arc<Mutex<Mind>>,
+    mind: Arc<StateLock<Mind>>,
     model: ModelId,
     place: Place,
 }
@@ -61,7 +69,9 @@ struct PlaceGuard {
 impl Drop for PlaceGuard {
     fn drop(&mut self) {
         metrics::gauge!(Metric::RouterQueueDepth.name()).decrement(1.0);
-        lock(&self.mind).leave(&self.model, self.place);
+        if let Some(mut mind) = self.mind.lock() {
+            mind.leave(&self.model, self.place);
+        }
     }
 }
 
@@ -96,7 +106,7 @@ pub(super) async fn wait(mut waiting: Waiting, tx: StreamTx, mut rx: StreamRx, c
             }
         },
         Ok(Err(fault)) => tx.fail(fault),
-        Err(_) => tx.fail(Fault::new(FaultKind::Unavailable, "the router shard is starting")),
+        Err(_) => tx.fail(restarting()),
     }
 }
 
@@ -104,16 +114,17 @@ pub(super) async fn wait(mut waiting: Waiting, tx: StreamTx, mut rx: StreamRx, c
 const BALANCE: Duration = Duration::from_millis(500);
 
 /// Looks now and then whether running requests should go elsewhere.
-pub(super) async fn balance(mind: Weak<Mutex<Mind>>, view: Arc<View>) {
+pub(super) async fn balance(mind: Weak<StateLock<Mind>>, view: Arc<View>) {
     loop {
         tokio::time::sleep(BALANCE).await;
         let Some(mind) = mind.upgrade() else { return };
-        lock(&mind).rebalance(&view.catalog());
+        let Some(mut mind) = mind.lock() else { return };
+        mind.rebalance(&view.catalog());
     }
 }
 
 /// Looks after those that wait, while there are any.
-pub(super) async fn pump(mind: Weak<Mutex<Mind>>, view: Arc<View>, waits: Arc<Notify>) {
+pub(super) async fn pump(mind: Weak<StateLock<Mind>>, view: Arc<View>, waits: Arc<Notify>) {
     loop {
         waits.notified().await;
         loop {
@@ -121,7 +132,7 @@ pub(super) async fn pump(mind: Weak<Mutex<Mind>>, view: Arc<View>, waits: Arc<No
             let Some(mind) = mind.upgrade() else { return };
             let catalog = view.catalog();
             let (letters, idle) = {
-                let mut mind = lock(&mind);
+                let Some(mut mind) = mind.lock() else { return };
                 let letters = mind.turn(&catalog);
                 (letters, mind.waiting() == 0)
             };

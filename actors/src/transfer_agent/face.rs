@@ -6,11 +6,11 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
-use starling_cluster::supervise::Tasks;
+use starling_cluster::supervise::{StateGuard, StateLock, Tasks};
 use starling_engine::backend::KvMemory;
 use starling_ids::{AttemptId, Metric};
 use starling_kv::{
@@ -111,8 +111,8 @@ pub(crate) struct KvFace {
     pub(crate) arrivals: Arc<Arrivals>,
     tasks: Tasks,
     began: Instant,
-    holder: Mutex<HolderSide>,
-    taker: Mutex<TakerSide>,
+    holder: StateLock<HolderSide>,
+    taker: StateLock<TakerSide>,
 }
 
 impl std::fmt::Debug for KvFace {
@@ -133,8 +133,11 @@ impl KvFace {
         let limits = Limits::default();
         let holder = Holder::new(party.clone(), (layout, memory.block_bytes), limits).shaped(shape, numbers);
         Self {
-            holder: Mutex::new(HolderSide { book: holder, ends: HashMap::new() }),
-            taker: Mutex::new(TakerSide { book: Taker::new(limits), outlets: HashMap::new(), legs: HashMap::new() }),
+            holder: StateLock::new(HolderSide { book: holder, ends: HashMap::new() }, tasks.failure_signal()),
+            taker: StateLock::new(
+                TakerSide { book: Taker::new(limits), outlets: HashMap::new(), legs: HashMap::new() },
+                tasks.failure_signal(),
+            ),
             party,
             layout,
             shape,
@@ -159,12 +162,12 @@ impl KvFace {
         self.began.elapsed()
     }
 
-    fn holding(&self) -> MutexGuard<'_, HolderSide> {
-        self.holder.lock().unwrap_or_else(PoisonError::into_inner)
+    fn holding(&self) -> StateGuard<'_, HolderSide> {
+        self.holder.lock_ignoring_poison()
     }
 
-    fn taking(&self) -> MutexGuard<'_, TakerSide> {
-        self.taker.lock().unwrap_or_else(PoisonError::into_inner)
+    fn taking(&self) -> StateGuard<'_, TakerSide> {
+        self.taker.lock_ignoring_poison()
     }
 
     /// Tickets open on both sides: as holder, as taker.
@@ -326,7 +329,7 @@ impl KvFace {
         }
     }
 
-    fn took(&self, mut side: MutexGuard<'_, TakerSide>, effects: Vec<TakerEffect>) {
+    fn took(&self, mut side: StateGuard<'_, TakerSide>, effects: Vec<TakerEffect>) {
         let mut undelivered = Vec::new();
         for effect in effects {
             match effect {

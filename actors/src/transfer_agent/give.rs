@@ -136,7 +136,7 @@ pub(super) async fn serve(held: &Held, tx: &StreamTx, rx: &mut StreamRx) -> End 
                 None => return End::Broken,
             },
             _ = alive.tick() => {
-                if held.port.pulse.age() >= STUCK {
+                if held.port.watchdog.silence() >= STUCK {
                     continue;
                 }
                 vec![Told::Alive]

@@ -84,7 +84,7 @@ pub(super) async fn serve(held: &Held, attempt: Option<AttemptId>, tx: &StreamTx
                 }
             }
             _ = alive.tick() => {
-                if held.port.pulse.age() >= STUCK {
+                if held.port.watchdog.silence() >= STUCK {
                     continue;
                 }
                 vec![Told::Alive]

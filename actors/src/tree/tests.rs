@@ -1,3 +1,5 @@
+mod supervision;
+
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use futures::future::join_all;

@@ -36,6 +36,9 @@ const CHOICES_MAX: u32 = 16;
 /// Longest wait for the engine thread's verdict; it comes between two steps.
 const VERDICT_MAX: Duration = Duration::from_secs(20);
 
+/// How long admission waits for the current engine step to end; below the client's accept timeout.
+const ADMISSION_WAIT: Duration = Duration::from_secs(5);
+
 /// When a refused client may try again.
 const RETRY_AFTER_MS: u64 = 1_000;
 
@@ -107,7 +110,7 @@ async fn admit(shared: &Arc<WorkerShared>, context: &Context, body: &[u8]) -> Re
             return Ok(Admitted { outbox, cancel, in_flight, reply, may_move });
         }
     };
-    let (verdict, answer) = oneshot::channel();
+    let (verdict, mut answer) = oneshot::channel();
     let submission = Submission {
         key,
         hash_seed: seed,
@@ -117,20 +120,34 @@ async fn admit(shared: &Arc<WorkerShared>, context: &Context, body: &[u8]) -> Re
         logprobs: spec.logprobs,
         guide: spec.guide,
         priority: context.priority,
-        outbox: sender,
+        outbox: sender.clone(),
         verdict,
     };
     port.commands.try_send(Command::Submit(Box::new(submission))).map_err(|error| match error {
         TrySendError::Full(_) => overloaded("too many requests arrive at once"),
         TrySendError::Disconnected(_) => restarting(),
     })?;
-    match timeout(VERDICT_MAX.min(context.time_left), answer).await {
-        Ok(Ok(Ok(number))) => {
-            accepted(shared, number).map(|reply| Admitted { outbox, cancel, in_flight, reply, may_move })
+    let number = match timeout(ADMISSION_WAIT, &mut answer).await {
+        Ok(verdict) => verdict.map_err(|_| restarting())?.map_err(|error| refusal(&error))?,
+        Err(_) => {
+            // The engine is in a long step. Accept now, or the client would count the worker as failed.
+            if !port.tasks.spawn(forward_late_rejection(answer, sender)) {
+                return Err(restarting());
+            }
+            0
         }
-        Ok(Ok(Err(error))) => Err(refusal(&error)),
-        Ok(Err(_)) => Err(restarting()),
-        Err(_) => Err(Fault::new(FaultKind::Unavailable, "the engine gave no verdict in time")),
+    };
+    accepted(shared, number).map(|reply| Admitted { outbox, cancel, in_flight, reply, may_move })
+}
+
+/// Fails an already accepted stream if the engine rejects its request.
+async fn forward_late_rejection(verdict: oneshot::Receiver<Result<u64, SubmitError>>, outbox: mpsc::Sender<Delivery>) {
+    tokio::select! {
+        verdict = verdict => if let Ok(Err(error)) = verdict {
+            // Fails only if the client has disconnected.
+            outbox.try_send(Delivery::Fail(refusal(&error))).ok();
+        },
+        () = outbox.closed() => {}
     }
 }
 

@@ -1,6 +1,6 @@
 //! The thread that steps an engine: commands in between steps, deltas out after each.
 //!
-//! Owned by the worker actor, joined when its state is dropped. Owns the engine, the ledger of live requests and
+//! Owned by the worker actor, through [`super::engine_handle`]. Owns the engine, the ledger of live requests and
 //! the event publisher. Never: waits for a client (outboxes hold a request's whole budget), nor for a subscriber.
 //! Bounds: [`super::port::COMMANDS_MAX`] commands; the engine's own limits on sequences.
 //! If it dies: the actor hears of it and fails, every outbox closes, streams end with a typed fault.
@@ -11,9 +11,8 @@ use std::{
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
-        mpsc::{Receiver, RecvTimeoutError, SyncSender, TryRecvError},
+        mpsc::{Receiver, RecvTimeoutError, TryRecvError},
     },
-    thread::JoinHandle,
     time::{Duration, Instant},
 };
 
@@ -26,6 +25,7 @@ use starling_engine::{
     StepOutput, SubmitError,
     contract::Carried,
     simulated::faults::{FaultSwitch, Faulty},
+    stall::report_progress,
 };
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::tier::{TierOptions, TierStats};
@@ -36,8 +36,9 @@ use super::{
     leaving::{Departures, Luggage, TakenOver},
     ledger::{Applied, Ledger, RequestKey},
     meter::Meter,
-    port::{AnswerStart, Cancels, Command, Delivery, Pulse, Submission},
+    port::{AnswerStart, Cancels, Command, Delivery, Submission},
     publisher::Publisher,
+    watchdog::Watchdog,
 };
 use crate::{
     report::LoadReport,
@@ -73,7 +74,7 @@ pub(crate) struct EngineArgs {
     pub(crate) commands: Receiver<Command>,
     pub(crate) cancels: Arc<Cancels>,
     pub(crate) load: watch::Sender<LoadReport>,
-    pub(crate) pulse: Arc<Pulse>,
+    pub(crate) watchdog: Arc<Watchdog>,
     pub(crate) limits: Arc<OnceLock<EngineLimits>>,
     /// Which tiers it has below its device.
     pub(crate) tiers: TierOptions,
@@ -91,39 +92,8 @@ pub(crate) struct EngineArgs {
     pub(crate) tell: Box<dyn Fn(EngineNews) + Send>,
 }
 
-/// The running thread. Dropping it stops it after the step under way and waits for that.
-#[derive(Debug)]
-pub(crate) struct EngineThread {
-    stop: Arc<AtomicBool>,
-    wake: SyncSender<Command>,
-    thread: Option<JoinHandle<()>>,
-}
-
-impl EngineThread {
-    /// Starts the thread, named `engine-N`.
-    pub(crate) fn start(args: EngineArgs, wake: SyncSender<Command>) -> std::io::Result<Self> {
-        let stop = Arc::new(AtomicBool::new(false));
-        let asked = stop.clone();
-        let name = format!("engine-{}", args.worker.index);
-        let thread = std::thread::Builder::new().name(name).spawn(move || run(args, &asked))?;
-        Ok(Self { stop, wake, thread: Some(thread) })
-    }
-}
-
-impl Drop for EngineThread {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Release);
-        // A full channel wakes it as well; a closed one means that it has ended.
-        self.wake.try_send(Command::Wake).ok();
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("an engine thread panicked outside of its guard");
-        }
-    }
-}
-
-fn run(args: EngineArgs, stop: &AtomicBool) {
+/// Builds the engine and steps it until `stop` is set. Reports a failure or panic to the actor.
+pub(super) fn run(args: EngineArgs, stop: &AtomicBool) {
     let worker = args.worker.clone();
     let body = AssertUnwindSafe(|| EngineLoop::new(&args).run(stop));
     let reason = match catch_unwind(body) {
@@ -199,6 +169,11 @@ impl<'a> EngineLoop<'a> {
     }
 
     fn run(mut self, stop: &AtomicBool) -> Result<(), String> {
+        self.args.watchdog.heartbeat.attach_to_current_thread();
+        // A restarted engine must complete a step first, so that one that hangs again never becomes routable.
+        if self.args.epoch == 1 {
+            self.tell_available();
+        }
         self.turn(stop)?;
         self.engine.close(CLOSE_WITHIN);
         Ok(())
@@ -208,8 +183,6 @@ impl<'a> EngineLoop<'a> {
     fn turn(&mut self, stop: &AtomicBool) -> Result<(), String> {
         let (mut ended, mut step) = (Instant::now(), Duration::ZERO);
         loop {
-            self.args.pulse.beat(false);
-            self.tell_available();
             if !self.take_commands(stop) {
                 return Ok(());
             }
@@ -219,6 +192,7 @@ impl<'a> EngineLoop<'a> {
             let began = Instant::now();
             let output = self.engine.step().map_err(|error| error.to_string())?;
             let StepOutput { deltas, events, takes, idle, measured } = output;
+            self.tell_available();
             self.publisher.publish(events);
             if !idle {
                 self.publisher.stir();
@@ -257,6 +231,7 @@ impl<'a> EngineLoop<'a> {
     /// Applies all that waits. False when the thread is to end.
     fn take_commands(&mut self, stop: &AtomicBool) -> bool {
         loop {
+            report_progress();
             if stop.load(Ordering::Acquire) {
                 return false;
             }
@@ -271,7 +246,6 @@ impl<'a> EngineLoop<'a> {
 
     /// Nothing to compute: waits. False when nobody can send commands any more.
     fn wait_for_command(&mut self) -> bool {
-        self.args.pulse.beat(true);
         let command = if self.ledger.len() > 0 {
             self.args.commands.recv_timeout(RECHECK)
         } else if let Some(due) = self.publisher.digests_due(Instant::now()) {
@@ -308,7 +282,7 @@ impl<'a> EngineLoop<'a> {
             if left.is_zero() || stop.load(Ordering::Acquire) {
                 return;
             }
-            self.args.pulse.beat(false);
+            report_progress();
             match self.args.commands.recv_timeout(left) {
                 Ok(command) => self.apply(command),
                 Err(_) => return,

@@ -32,9 +32,6 @@ use crate::{
 /// How often a silent request stream shows that its worker is alive; well below the reader's inactivity limit.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// An engine that has not come round for this long is not vouched for.
-const STUCK: Duration = Duration::from_secs(10);
-
 /// What the client of a cut-off answer reads, whichever of the two it was.
 const WORKER_ENDED: &str = "the worker ended before the answer did: it is shutting down, or it failed and starts again";
 
@@ -172,10 +169,8 @@ pub(crate) async fn forward(stream: RequestStream) {
                 }
             }
             _ = keep_alive.tick() => {
-                if cancel.port.pulse.age() < STUCK {
-                    // No credit means that the reader has frames to read.
-                    sender.try_send(Bytes::new()).ok();
-                }
+                // The watchdog ends this stream if the engine hangs. No credit means the reader has unread frames.
+                sender.try_send(Bytes::new()).ok();
             }
         }
     };
@@ -260,7 +255,7 @@ fn ask(port: &Port, id: SubscriberId, frame: &[u8]) {
 
 fn report(load: &mut watch::Receiver<LoadReport>, port: &Port, shared: &WorkerShared) -> Bytes {
     let mut report = load.borrow_and_update().clone();
-    report.turn_age_ms = u64::try_from(port.pulse.age().as_millis()).unwrap_or(u64::MAX);
+    report.turn_age_ms = u64::try_from(port.watchdog.silence().as_millis()).unwrap_or(u64::MAX);
     if let Some(kv) = port.kv.get() {
         report.link = kv.link();
     }

@@ -1,15 +1,12 @@
-//! What the outside of a worker shares with its engine thread: commands, cancels, returned blocks, pulse, load.
+//! What the outside of a worker shares with its engine thread: commands, cancels, returned blocks, watchdog, load.
 //!
 //! The command channel is bounded; a cancel never needs room in it, since it is a mark beside the channel and
 //! a live request is marked at most once. Built by the worker actor for each of its lives.
 
-use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-        mpsc::SyncSender,
-    },
-    time::{Duration, Instant},
+use std::sync::{
+    Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+    atomic::{AtomicBool, AtomicU64, Ordering},
+    mpsc::SyncSender,
 };
 
 use bytes::Bytes;
@@ -24,6 +21,7 @@ use super::{
     leaving::{Leaving, Lives, TakenOver},
     ledger::RequestKey,
     publisher::SubscriberId,
+    watchdog::Watchdog,
 };
 use crate::{
     generate::GenerateFrame,
@@ -112,7 +110,7 @@ pub(crate) struct Port {
     pub(crate) load: watch::Receiver<LoadReport>,
     /// The tiers below its device, as of its last step; `None` without any.
     pub(crate) tiers: watch::Receiver<Option<TierStats>>,
-    pub(crate) pulse: Arc<Pulse>,
+    pub(crate) watchdog: Arc<Watchdog>,
     /// Set when the engine is built.
     pub(crate) limits: Arc<OnceLock<EngineLimits>>,
     /// Set when the engine is built and transports can reach its memory.
@@ -169,28 +167,6 @@ impl Drop for CancelGuard {
             // A full channel wakes the thread as well; a closed one has nothing left to cancel.
             self.port.commands.try_send(Command::Wake).ok();
         }
-    }
-}
-
-/// When the engine thread last came round.
-#[derive(Debug)]
-pub(crate) struct Pulse {
-    last: Mutex<Option<Instant>>,
-}
-
-impl Pulse {
-    pub(crate) fn new() -> Self {
-        Self { last: Mutex::new(None) }
-    }
-
-    /// The thread comes round; with `idle` it now waits for commands and cannot be late.
-    pub(crate) fn beat(&self, idle: bool) {
-        *self.last.lock().unwrap_or_else(PoisonError::into_inner) = (!idle).then(Instant::now);
-    }
-
-    /// Time since then; zero while it waits for commands.
-    pub(crate) fn age(&self) -> Duration {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner).map_or(Duration::ZERO, |at| at.elapsed())
     }
 }
 

@@ -176,7 +176,7 @@ impl Actor for Directory {
         (directory, args): Self::Arguments,
     ) -> Result<State, ActorProcessingErr> {
         let engine = DirectoryEngine::new(directory.own.get(), rand::random(), Duration::ZERO);
-        let tasks = TaskOwner::new(4 * PULLS_MAX);
+        let tasks = TaskOwner::new(4 * PULLS_MAX, &myself);
         let epoch = Instant::now();
         let due = watch::Sender::new(epoch);
         if !tasks.tasks().spawn(asks::clock(myself.clone(), due.subscribe())) {

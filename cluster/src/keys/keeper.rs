@@ -24,7 +24,7 @@ use crate::{
     membership::Seeds,
     security::Keys,
     session::Caller,
-    supervise::{ChildSpec, Handle, Restart, child},
+    supervise::{ChildSpec, FailureSignal, Handle, Restart, child},
 };
 
 /// Between two looks at who is there.
@@ -120,11 +120,11 @@ impl Actor for Keeper {
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<KeeperMsg>,
+        myself: ActorRef<KeeperMsg>,
         args: KeeperArgs,
     ) -> Result<JoinSet<()>, ActorProcessingErr> {
         let mut tasks = JoinSet::new();
-        tasks.spawn(Rounds::new(args).run());
+        tasks.spawn(FailureSignal::new(&myself).monitor(Rounds::new(args).run()));
         Ok(tasks)
     }
 }

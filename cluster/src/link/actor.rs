@@ -22,7 +22,7 @@ use super::{
 use crate::{
     config::Timings,
     security::Connection,
-    supervise::Handle,
+    supervise::{FailureSignal, Handle},
     wire::{Closing, Decoder, limits},
 };
 
@@ -93,6 +93,7 @@ impl Actor for Link {
         open.increment(1.0);
         let guard = Guard { mux: mux.clone(), links, ended: None, open };
         let (from, to) = tokio::io::split(connection);
+        let signal = FailureSignal::new(&myself);
         let mut tasks = JoinSet::new();
         let report = |mux: Arc<Mux>, myself: ActorRef<LinkMsg>| {
             move |ended: Ended| {
@@ -102,13 +103,13 @@ impl Actor for Link {
             }
         };
         let (over, reading) = (report(mux.clone(), myself.clone()), io::read(mux.clone(), from, decoder));
-        tasks.spawn(async move { over(reading.await) });
+        tasks.spawn(signal.monitor(async move { over(reading.await) }));
         let (over, writing) = (report(mux.clone(), myself.clone()), io::write(mux.clone(), to));
-        tasks.spawn(async move { over(writing.await) });
+        tasks.spawn(signal.monitor(async move { over(writing.await) }));
         let (over, watching) = (report(mux.clone(), myself.clone()), io::watch(mux.clone(), timings));
-        tasks.spawn(async move { over(watching.await) });
+        tasks.spawn(signal.monitor(async move { over(watching.await) }));
         let (over, retiring) = (report(mux.clone(), myself), retire(mux, key_removed));
-        tasks.spawn(async move { over(retiring.await) });
+        tasks.spawn(signal.monitor(async move { over(retiring.await) }));
         Ok(State { guard, tasks })
     }
 

@@ -143,6 +143,9 @@ pub(super) async fn watch(mux: Arc<Mux>, timings: Timings) -> Ended {
     let (mut asked, mut leaving): (Option<Instant>, Option<Instant>) = (None, None);
     for number in 0.. {
         ticks.tick().await;
+        if mux.is_poisoned() {
+            return broken("a panic poisoned the link state".to_owned());
+        }
         if mux.ended().is_some() {
             // The writer ends the link once the goodbye is written. A frozen peer takes none.
             let since = leaving.get_or_insert_with(Instant::now).elapsed();

@@ -30,7 +30,7 @@ use crate::{
     discovery::{NodeView, Snapshot},
     security::{Alpn, Tls},
     stream::{Endpoints, StreamError},
-    supervise::{Handle, Restart, SuperviseError, SupervisorHandle, Tasks, child},
+    supervise::{FailureSignal, Handle, Restart, SuperviseError, SupervisorHandle, Tasks, child},
     wire::{Closing, Hello, Party, limits},
 };
 
@@ -177,7 +177,7 @@ impl State {
         let hello = Hello { wanted: Some((node.clone(), incarnation)), ..self.args.hello.clone() };
         let (tls, dial_max, myself) = (self.args.tls.clone(), self.args.timings.dial_max, myself.clone());
         let mut snapshots = self.args.snapshots.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn(FailureSignal::new(&myself).monitor(async move {
             let made = async {
                 let connection = tls.connect(address, Some(&node), Alpn::Link, dial_max).await?;
                 greet(connection, &hello).await
@@ -193,7 +193,7 @@ impl State {
             let result = Box::new(result);
             // Without Links there is nobody to use the link.
             myself.send_message(LinksMsg::Dialled(node, incarnation, result)).ok();
-        });
+        }));
     }
 
     /// Where the directory says that a node is, and in which life.
@@ -230,10 +230,10 @@ impl State {
         (self.args.reach)(&node, incarnation, false);
         self.answer(&node, &Err(StreamError::Connect { node: node.clone(), reason: error.to_string() }));
         let myself = myself.clone();
-        self.tasks.spawn(async move {
+        self.tasks.spawn(FailureSignal::new(&myself).monitor(async move {
             tokio::time::sleep(delay).await;
             myself.send_message(LinksMsg::Retry(node)).ok();
-        });
+        }));
     }
 
     fn retry(&mut self, myself: &ActorRef<LinksMsg>, node: NodeId) {

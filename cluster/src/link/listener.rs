@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::layer::Routes;
-use crate::{security::Tls, wire::limits};
+use crate::{security::Tls, supervise::FailureSignal, wire::limits};
 
 /// A pause after the kernel refused an accept (no file descriptors left, say).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -43,11 +43,11 @@ impl Actor for Listener {
 
     async fn pre_start(
         &self,
-        _myself: ActorRef<ListenerMsg>,
+        myself: ActorRef<ListenerMsg>,
         args: ListenerArgs,
     ) -> Result<JoinSet<()>, ActorProcessingErr> {
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept(args));
+        tasks.spawn(FailureSignal::new(&myself).monitor(accept(args)));
         Ok(tasks)
     }
 }

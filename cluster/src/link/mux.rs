@@ -302,6 +302,11 @@ impl Mux {
     pub(super) fn table(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Whether a panic may have left the stream table or the send queue inconsistent.
+    pub(super) fn is_poisoned(&self) -> bool {
+        self.table.is_poisoned() || self.out.is_poisoned()
+    }
 }
 
 struct Withdraw<'a>(&'a Mux, StreamId);

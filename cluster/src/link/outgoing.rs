@@ -246,6 +246,10 @@ impl Outgoing {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    pub(super) fn is_poisoned(&self) -> bool {
+        self.state.is_poisoned()
+    }
 }
 
 impl State {

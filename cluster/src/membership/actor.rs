@@ -156,7 +156,7 @@ impl Actor for Membership {
             view: args.view.clone(),
             observer,
         })?;
-        let tasks = TaskOwner::new(TASKS_MAX);
+        let tasks = TaskOwner::new(TASKS_MAX, &myself);
         let watched = tasks.tasks().spawn(async move {
             // Resolves with an error by design: the thread drops its end.
             let _ended = ended.await.is_err();

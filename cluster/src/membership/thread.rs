@@ -259,6 +259,7 @@ impl Gossip {
             }
             // Names may resolve again later; until then the addresses known so far stay.
             Ok(_) => {}
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             Err(error) => tracing::warn!(%error, "the resolver task failed"),
         }
     }

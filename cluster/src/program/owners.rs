@@ -17,6 +17,7 @@ use crate::{
     discovery::Snapshot,
     mesh::{Mesh, WeakMesh},
     stream::{Fault, FaultKind},
+    supervise::FailureSignal,
 };
 
 tokio::task_local! {
@@ -99,15 +100,16 @@ impl ractor::Actor for Owners {
     type State = JoinSet<()>;
     type Arguments = WeakMesh;
 
-    async fn pre_start(&self, _myself: ActorRef<OwnersMsg>, mesh: WeakMesh) -> Result<JoinSet<()>, ActorProcessingErr> {
+    async fn pre_start(&self, myself: ActorRef<OwnersMsg>, mesh: WeakMesh) -> Result<JoinSet<()>, ActorProcessingErr> {
         let mut tasks = JoinSet::new();
-        tasks.spawn(keep_watch(mesh));
+        let signal = FailureSignal::new(&myself);
+        tasks.spawn(signal.monitor(keep_watch(mesh, signal.clone())));
         Ok(tasks)
     }
 }
 
 /// Follows every owner that somebody has, and stops following those that nobody has any more.
-async fn keep_watch(mesh: WeakMesh) {
+async fn keep_watch(mesh: WeakMesh, signal: FailureSignal) {
     let mut tasks = JoinSet::new();
     let mut followed: BTreeMap<Owner, AbortHandle> = BTreeMap::new();
     loop {
@@ -121,7 +123,7 @@ async fn keep_watch(mesh: WeakMesh) {
             owned && !task.is_finished()
         });
         for owner in owners {
-            let begin = |owner: &Owner| tasks.spawn(follow(strong.clone(), owner.clone()));
+            let begin = |owner: &Owner| tasks.spawn(signal.monitor(follow(strong.clone(), owner.clone())));
             followed.entry(owner).or_insert_with_key(begin);
         }
         let relook = strong.programs().relook();

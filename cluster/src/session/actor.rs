@@ -106,7 +106,7 @@ impl Actor for Sessions {
         let (server, _ended) = Actor::spawn_linked(None, server, (), myself.get_cell()).await?;
         let subscription = Box::new(Events(myself.clone()));
         server.cast(NodeServerMessage::SubscribeToEvents { id: "sessions".into(), subscription })?;
-        let tasks = TaskOwner::new(TASKS_MAX);
+        let tasks = TaskOwner::new(TASKS_MAX, &myself);
         if !tasks.tasks().spawn(sweep_clock(myself)) {
             return Err("the sessions have no clock".into());
         }

@@ -50,7 +50,7 @@ impl Actor for Control {
         _myself: ActorRef<ControlMsg>,
         sessions: SessionsHandle,
     ) -> Result<State, ActorProcessingErr> {
-        Ok(State { sessions, tasks: TaskOwner::new(ANSWERS_MAX) })
+        Ok(State { sessions, tasks: TaskOwner::isolated(ANSWERS_MAX) })
     }
 
     async fn handle(

@@ -22,6 +22,9 @@ use super::{
 };
 use crate::wire::limits::STREAM_INACTIVITY;
 
+/// An inactivity timer that fires this late indicates that this process was suspended.
+const SUSPENSION_MIN: Duration = Duration::from_millis(500);
+
 /// What a reader tells the other side.
 pub(crate) trait Feedback: Send + Sync + std::fmt::Debug {
     /// This much of the window is free again.
@@ -39,6 +42,8 @@ pub struct StreamRx {
     feedback: Arc<dyn Feedback>,
     deadline: Option<Instant>,
     inactivity: Option<Duration>,
+    /// The current wait was already restarted once after a suspension.
+    wait_restarted: bool,
     /// Since when the reader waits; none while there are frames.
     waiting_since: Option<Instant>,
     alarm: Option<Alarm>,
@@ -63,7 +68,17 @@ impl StreamRx {
         open: Arc<OpenGuard>,
     ) -> Self {
         let (inactivity, waiting_since, alarm) = (None, None, None);
-        Self { inbox, feedback, deadline, inactivity, waiting_since, alarm, over: false, _open: open }
+        Self {
+            inbox,
+            feedback,
+            deadline,
+            inactivity,
+            waiting_since,
+            alarm,
+            wait_restarted: false,
+            over: false,
+            _open: open,
+        }
     }
 
     /// The default of the side that opened a request stream.
@@ -114,10 +129,19 @@ impl StreamRx {
         if let Poll::Ready(next) = self.inbox.poll_next(cx) {
             coop.made_progress();
             self.waiting_since = None;
+            self.wait_restarted = false;
             return Poll::Ready(Ok(next));
         }
         let Some((due, error)) = self.due() else { return Poll::Pending };
         match self.poll_alarm(due, cx) {
+            Poll::Ready(())
+                if error != StreamError::Deadline && !self.wait_restarted && due.elapsed() >= SUSPENSION_MIN =>
+            {
+                // No frame could arrive during the suspension, so the silence is not the sender's.
+                self.wait_restarted = true;
+                self.waiting_since = None;
+                self.poll(cx)
+            }
             Poll::Ready(()) => Poll::Ready(Err(error)),
             Poll::Pending => Poll::Pending,
         }

@@ -271,3 +271,16 @@ async fn a_frame_over_the_limit_is_refused_before_it_is_sent() {
     let large = Bytes::from(vec![0; crate::wire::limits::FRAME_PAYLOAD_MAX + 1]);
     assert!(matches!(tx.send(large).await, Err(StreamError::TooLarge { .. })));
 }
+
+#[tokio::test]
+async fn reader_suspension_is_not_sender_inactivity() {
+    let mut setup = setup();
+    let (mut near, (tx, _rx)) = setup.pair(context()).await;
+    near.rx.set_inactivity(Some(Duration::from_millis(200)));
+    assert!(futures::poll!(std::pin::pin!(near.rx.recv())).is_pending());
+    // The reader is not polled until well after its timer has expired.
+    tokio::time::sleep(Duration::from_millis(800)).await;
+    assert!(futures::poll!(std::pin::pin!(near.rx.recv())).is_pending());
+    tx.try_send(frame(0)).unwrap();
+    assert_eq!(near.rx.recv().await, Some(Ok(frame(0))));
+}

@@ -171,7 +171,7 @@ fn end_if_failed<A: Actor>(life: &mut Life<A>, outcome: Outcome) -> Outcome {
     outcome
 }
 
-fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
+pub(super) fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied().or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     format!("panic: {}", text.unwrap_or("no text"))
 }

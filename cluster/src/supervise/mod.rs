@@ -8,6 +8,7 @@
 
 mod book;
 mod child;
+mod failure;
 mod handle;
 mod policy;
 mod supervisor;
@@ -19,6 +20,7 @@ mod tests;
 
 pub use book::{ActorBook, ActorRow, ActorState, ActorStats};
 pub use child::{ChildSpec, Restart, child};
+pub use failure::{FailureSignal, StateGuard, StateLock};
 pub use handle::{Handle, Unavailable};
 pub use policy::Policy;
 pub use tasks::{TaskOwner, Tasks};

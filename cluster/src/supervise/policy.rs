@@ -38,6 +38,12 @@ impl Default for Policy {
 }
 
 impl Policy {
+    /// Restarts with backoff indefinitely and never fails the supervisor.
+    #[must_use]
+    pub fn without_escalation() -> Self {
+        Self { failures_max: usize::MAX, ..Self::default() }
+    }
+
     /// The wait before restart number `failures_in_row` (from 1) of one child.
     #[must_use]
     pub fn delay(&self, failures_in_row: u32) -> Duration {

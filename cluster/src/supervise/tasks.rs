@@ -5,7 +5,10 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use ractor::ActorCell;
 use tokio::task::JoinSet;
+
+use super::FailureSignal;
 
 /// The owner of a set of tasks. Dropping it aborts them all and closes the set.
 #[derive(Debug)]
@@ -18,12 +21,19 @@ pub struct TaskOwner {
 pub struct Tasks {
     set: Arc<Mutex<Option<JoinSet<()>>>>,
     max: usize,
+    signal: FailureSignal,
 }
 
 impl TaskOwner {
-    /// A new set for at most `max` living tasks.
+    /// Creates a set of at most `max` running tasks. A panic in any of them fails `actor`.
     #[must_use]
-    pub fn new(max: usize) -> Self {
+    pub fn new(max: usize, actor: &ActorCell) -> Self {
+        Self::open(&Tasks { signal: FailureSignal::new(actor), ..Tasks::closed(max) })
+    }
+
+    /// Creates a set of at most `max` independent tasks. A panic is logged and ends only the task that panicked.
+    #[must_use]
+    pub fn isolated(max: usize) -> Self {
         Self::open(&Tasks::closed(max))
     }
 
@@ -51,40 +61,39 @@ impl Drop for TaskOwner {
 }
 
 impl Tasks {
-    /// A set for at most `max` living tasks, closed until somebody owns it.
+    /// Creates an [isolated](TaskOwner::isolated) set that rejects tasks until [`TaskOwner::open`] is called.
     #[must_use]
     pub fn closed(max: usize) -> Self {
-        Self { set: Arc::new(Mutex::new(None)), max }
+        Self { set: Arc::new(Mutex::new(None)), max, signal: FailureSignal::detached() }
+    }
+
+    /// Returns the signal that fails the owner of this set.
+    #[must_use]
+    pub fn failure_signal(&self) -> FailureSignal {
+        self.signal.clone()
     }
 
     /// Starts a task; false (and the future is dropped) when the owner is gone or the set is full.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
         let mut guard = self.lock();
         let Some(set) = guard.as_mut() else { return false };
-        while let Some(ended) = set.try_join_next() {
-            if let Err(error) = ended
-                && error.is_panic()
-            {
-                tracing::error!(%error, "a task panicked");
-            }
-        }
-        if set.len() >= self.max {
+        if reap(set) >= self.max {
             return false;
         }
-        set.spawn(task);
+        set.spawn(self.signal.monitor(task));
         true
     }
 
-    /// Living tasks, and ended ones not yet cleared away.
+    /// Returns the number of running tasks.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.lock().as_ref().map_or(0, JoinSet::len)
+        self.lock().as_mut().map_or(0, reap)
     }
 
     /// Whether a start would be refused now.
     #[must_use]
     pub fn is_full(&self) -> bool {
-        self.lock().as_ref().is_none_or(|set| set.len() >= self.max)
+        self.lock().as_mut().is_none_or(|set| reap(set) >= self.max)
     }
 
     /// Whether there is none.
@@ -96,4 +105,10 @@ impl Tasks {
     fn lock(&self) -> MutexGuard<'_, Option<JoinSet<()>>> {
         self.set.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Removes finished tasks and returns the number still running.
+fn reap(set: &mut JoinSet<()>) -> usize {
+    while set.try_join_next().is_some() {}
+    set.len()
 }

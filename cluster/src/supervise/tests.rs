@@ -50,6 +50,7 @@ enum HolderMsg {
     Panic,
     Fail,
     Hang,
+    Cell(RpcReplyPort<ractor::ActorCell>),
 }
 
 impl ractor::Message for HolderMsg {}
@@ -69,12 +70,13 @@ impl Actor for Holder {
 
     async fn handle(
         &self,
-        _myself: ActorRef<HolderMsg>,
+        myself: ActorRef<HolderMsg>,
         message: HolderMsg,
         _state: &mut Held,
     ) -> Result<(), ActorProcessingErr> {
         match message {
             HolderMsg::Ping(reply) => reply.send(7).map_err(|_| "nobody asked".into()),
+            HolderMsg::Cell(reply) => reply.send(myself.get_cell()).map_err(|_| "caller dropped".into()),
             HolderMsg::Panic => panic!("asked to"),
             HolderMsg::Fail => Err("asked to".into()),
             HolderMsg::Hang => std::future::pending().await,
@@ -324,4 +326,53 @@ async fn tasks_end_with_their_owner_and_are_bounded() {
     drop(owner);
     until("aborted", || ledger.held() == 0).await;
     assert!(!tasks.spawn(async {}), "closed");
+}
+
+/// Starts a supervised actor and returns its handle and its current instance.
+async fn supervised(root: &SupervisorHandle) -> (Handle<HolderMsg>, ractor::ActorCell) {
+    let handle = holder(root, "owner", &Ledger::default(), Restart::Transient).await;
+    let cell = handle.call(HolderMsg::Cell, Duration::from_secs(20)).await.unwrap();
+    (handle, cell)
+}
+
+#[tokio::test]
+async fn task_panic_restarts_the_owner_even_during_a_handler() {
+    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
+    let (handle, cell) = supervised(&root).await;
+    handle.cast(HolderMsg::Hang).unwrap();
+    let owner = TaskOwner::new(1, &cell);
+    assert!(owner.tasks().spawn(async { panic!("injected") }));
+    until("the owner restarts", || handle.stats().restarts() == 1).await;
+}
+
+#[tokio::test]
+async fn poisoned_state_lock_restarts_the_owner_and_denies_access() {
+    let root = SupervisorHandle::root(ActorBook::default(), quick()).await.unwrap();
+    let (handle, cell) = supervised(&root).await;
+    let state = StateLock::new(0, FailureSignal::new(&cell));
+    let poison = std::panic::AssertUnwindSafe(|| {
+        let _guard = state.lock();
+        panic!("injected");
+    });
+    std::panic::catch_unwind(poison).unwrap_err();
+    assert!(state.lock().is_none());
+    until("the owner restarts", || handle.stats().restarts() == 1).await;
+}
+
+#[tokio::test]
+async fn isolated_task_panic_leaves_other_tasks_running() {
+    let owner = TaskOwner::isolated(2);
+    let tasks = owner.tasks();
+    assert!(tasks.spawn(std::future::pending()));
+    assert!(tasks.spawn(async { panic!("injected") }));
+    until("one task remains", || tasks.len() == 1).await;
+}
+
+#[tokio::test]
+async fn full_task_set_recovers_without_another_spawn() {
+    let owner = TaskOwner::isolated(1);
+    let tasks = owner.tasks();
+    assert!(tasks.spawn(async {}));
+    assert!(tasks.is_full());
+    until("the finished task is reaped", || !tasks.is_full()).await;
 }

@@ -162,12 +162,14 @@ impl PrefixIndex {
         self.retire_all(&mut self.registry_mut(), id)
     }
 
-    /// Forgets every worker.
+    /// Removes every worker without reading the old contents, so it also recovers from an interrupted update.
     pub fn clear(&self) {
         let mut registry = self.registry_mut();
-        for id in registry.ids() {
-            self.retire_all(&mut registry, &id);
+        *registry = Registry::default();
+        for cell in self.cells() {
+            cell.write().clear();
         }
+        self.memberships.store(0, Ordering::Relaxed);
     }
 
     /// Applies one event of a worker's present life: rank 0, device.

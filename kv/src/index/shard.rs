@@ -107,6 +107,13 @@ impl Shard {
         Some((lane, self.generations[lane]))
     }
 
+    /// Discards all contents. Generations advance so that existing holders become invalid.
+    pub(super) fn clear(&mut self) {
+        let generations: Vec<_> = self.generations.iter().map(|generation| generation.wrapping_add(1)).collect();
+        let lanes = generations.iter().map(|_| Lane::default()).collect();
+        *self = Self { lanes, generations, ..Self::default() };
+    }
+
     /// A hidden lane is seen from now on.
     pub(super) fn show(&mut self, lane: usize) {
         self.hidden &= !(1 << lane);

@@ -45,6 +45,7 @@ pub(super) struct State {
     /// The threads are to end.
     pub(super) stop: bool,
     threads: usize,
+    thread_panicked: bool,
     /// Where blocks go that others than the engine asked for.
     pub(super) guests: HashMap<Ticket, Sender<Arrival>>,
     pub(super) guest_numbers: u64,
@@ -90,7 +91,8 @@ impl Tiers {
         }
         let has_disk = disk.is_some();
         let book = Book::new(shape, options.host_bytes, shelf);
-        let state = State { book, stop: false, threads: 0, guests: HashMap::new(), guest_numbers: 0 };
+        let state =
+            State { book, stop: false, threads: 0, thread_panicked: false, guests: HashMap::new(), guest_numbers: 0 };
         let shared = Arc::new(Shared {
             shape,
             began: Instant::now(),
@@ -245,6 +247,12 @@ impl Tiers {
         self.shared.lock().book.stats(now)
     }
 
+    /// Whether an I/O thread panicked or a panic poisoned the state. Failed tiers must be reopened.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.shared.state.lock().map_or(true, |state| state.thread_panicked)
+    }
+
     /// Conservation of places and bytes. For tests and debug assertions.
     pub fn check(&self) -> Result<(), String> {
         self.shared.lock().book.check()
@@ -296,7 +304,10 @@ struct ThreadGuard(Arc<Shared>);
 
 impl Drop for ThreadGuard {
     fn drop(&mut self) {
-        self.0.lock().threads -= 1;
+        let mut state = self.0.lock();
+        state.threads -= 1;
+        state.thread_panicked |= thread::panicking();
+        drop(state);
         self.0.progress.notify_all();
     }
 }

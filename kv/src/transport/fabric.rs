@@ -63,6 +63,7 @@ pub struct Fabric {
     machine: String,
     transports: Vec<Box<dyn Transport>>,
     ucx: Result<String, String>,
+    listener: Option<std::thread::JoinHandle<()>>,
 }
 
 /// Names this boot of this machine; empty when it cannot be told.
@@ -106,10 +107,15 @@ impl Fabric {
         if wants(TransportKind::Tcp) {
             transports.push(Box::new(Tcp { advertised }));
         }
-        if tcp.is_some() || local.is_some() {
-            serve::start(&host, tcp, local, lanes)?;
-        }
-        Ok(Self { host, epoch: config.epoch, machine, transports, ucx })
+        let listens = tcp.is_some() || local.is_some();
+        let listener = listens.then(|| serve::start(&host, tcp, local, lanes)).transpose()?;
+        Ok(Self { host, epoch: config.epoch, machine, transports, ucx, listener })
+    }
+
+    /// Whether the listener thread has exited, so that peers can no longer connect.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        self.listener.as_ref().is_some_and(std::thread::JoinHandle::is_finished)
     }
 
     /// Who this is.

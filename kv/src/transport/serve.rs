@@ -11,6 +11,7 @@ use std::{
         fd::{AsFd, OwnedFd},
         unix::net::UnixListener,
     },
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -70,10 +71,9 @@ pub(crate) fn start(
     tcp: Option<TcpListener>,
     local: Option<UnixListener>,
     lanes: Option<Arc<dyn Lanes>>,
-) -> Result<(), TransferError> {
+) -> Result<thread::JoinHandle<()>, TransferError> {
     let host = Arc::clone(host);
-    thread::Builder::new().name("kv-accept".to_owned()).spawn(move || accept(&host, &tcp, &local, &lanes))?;
-    Ok(())
+    Ok(thread::Builder::new().name("kv-accept".to_owned()).spawn(move || accept(&host, &tcp, &local, &lanes))?)
 }
 
 fn accept(host: &Arc<Host>, tcp: &Option<TcpListener>, local: &Option<UnixListener>, lanes: &Option<Arc<dyn Lanes>>) {
@@ -109,7 +109,7 @@ fn admit(connection: Connection, open: &Arc<AtomicUsize>) {
     let count = Arc::clone(open);
     let thread = thread::Builder::new().name("kv-serve".to_owned()).spawn(move || {
         // Whatever ended it, closing the socket tells the peer.
-        let _ended = connection.serve();
+        let _ended = catch_unwind(AssertUnwindSafe(|| connection.serve()));
         drop(connection);
         count.fetch_sub(1, Ordering::AcqRel);
     });

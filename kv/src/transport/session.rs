@@ -6,6 +6,7 @@
 //! Never: lets one batch's failure reach the next. Bounds: `QUEUE` batches wait; each ends by its own deadline.
 
 use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -98,7 +99,11 @@ impl Session {
         let thread = thread::Builder::new().name(format!("kv-{kind}"));
         let theirs = Arc::clone(&shared);
         // Not joined: it ends with its queue, and a batch's hold says when its pages are quiet.
-        thread.spawn(move || work(wire(), &queue, &theirs))?;
+        thread.spawn(move || {
+            if catch_unwind(AssertUnwindSafe(|| work(wire(), &queue, &theirs))).is_err() {
+                fail_transfers(&queue, &theirs);
+            }
+        })?;
         Ok(Self { kind, peer, jobs, shared })
     }
 
@@ -151,6 +156,18 @@ impl Drop for Session {
         if let Some(progress) = &*self.shared.current.lock().unwrap_or_else(PoisonError::into_inner) {
             progress.give_up();
         }
+    }
+}
+
+/// Fails the current transfer and all later ones after a transport panic, so that the caller reconnects.
+fn fail_transfers(queue: &Receiver<(Batch, Arc<Progress>)>, shared: &Shared) {
+    let current = shared.current.lock().unwrap_or_else(PoisonError::into_inner).take();
+    if let Some(progress) = current {
+        progress.end(Err(TransferError::PeerGone));
+    }
+    for (batch, progress) in queue {
+        drop(batch);
+        progress.end(Err(TransferError::PeerGone));
     }
 }
 

@@ -98,6 +98,10 @@ impl Lower {
         self.tiers.as_ref().map(Tiers::reader)
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        self.tiers.as_ref().is_some_and(Tiers::has_failed)
+    }
+
     pub(super) fn stats(&self) -> Option<TierStats> {
         self.tiers.as_ref().map(Tiers::stats)
     }

@@ -17,6 +17,8 @@ use std::{
 
 use thiserror::Error;
 
+use crate::stall::{CHECK_INTERVAL, report_progress};
+
 /// Spins of an idle thread before it parks: about 50 µs, longer than any gap within a step.
 const SPINS: u32 = 3_000;
 /// Spins between two looks at whether the other threads run at all.
@@ -38,6 +40,8 @@ struct Shared {
     /// Address of the `&Job` on the stack of the thread in [`Turn::run`].
     job: AtomicPtr<()>,
     finished: AtomicUsize,
+    /// Jobs started since the pool was created.
+    jobs_started: AtomicU64,
     panicked: AtomicBool,
     stopping: AtomicBool,
     parked: AtomicUsize,
@@ -74,6 +78,7 @@ impl Pool {
             state: AtomicU64::new(0),
             job: AtomicPtr::new(std::ptr::null_mut()),
             finished: AtomicUsize::new(0),
+            jobs_started: AtomicU64::new(0),
             panicked: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             parked: AtomicUsize::new(0),
@@ -100,7 +105,12 @@ impl Pool {
         let ticket = queue.next;
         queue.next += 1;
         while queue.serving != ticket {
-            queue = self.shared.turn_over.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            let jobs_before = self.shared.jobs_started.load(Ordering::Relaxed);
+            queue = self.shared.turn_over.wait_timeout(queue, CHECK_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
+            // Waiting behind another engine's long step is not a stall.
+            if self.shared.jobs_started.load(Ordering::Relaxed) != jobs_before {
+                report_progress();
+            }
         }
         Turn { pool: self }
     }
@@ -115,6 +125,26 @@ impl Drop for Pool {
                 tracing::error!("a compute thread ended by panic");
             }
         }
+    }
+}
+
+/// A model's current pool. A hung engine never ends its [`Turn`], so recovery needs a new pool.
+#[derive(Debug)]
+pub(super) struct ReplaceablePool(Mutex<Arc<Pool>>);
+
+impl ReplaceablePool {
+    pub(super) fn new(pool: Pool) -> Self {
+        Self(Mutex::new(Arc::new(pool)))
+    }
+
+    pub(super) fn current(&self) -> Arc<Pool> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Starts new threads. The old ones exit when the last step that uses them returns.
+    pub(super) fn replace(&self) {
+        let mut pool = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *pool = Arc::new(Pool::new(pool.width()));
     }
 }
 
@@ -139,6 +169,8 @@ impl Turn<'_> {
     /// Runs `job` once for every task index below `tasks`, each on some thread; returns when all are done.
     pub(super) fn run(&self, tasks: usize, job: &Job<'_>) -> Result<(), TaskPanicked> {
         let shared = &*self.pool.shared;
+        shared.jobs_started.fetch_add(1, Ordering::Relaxed);
+        report_progress();
         if tasks <= 1 || self.pool.threads.is_empty() {
             let all = || (0..tasks).for_each(|task| job(0, task));
             return catch_unwind(AssertUnwindSafe(all)).map_err(|_| TaskPanicked);
@@ -217,6 +249,35 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::stall::Heartbeat;
+
+    #[test]
+    fn long_step_reports_progress_for_running_and_waiting_engines() {
+        let pool = Pool::new(1);
+        let running = Heartbeat::default();
+        let waiting = Heartbeat::default();
+        running.attach_to_current_thread();
+        thread::scope(|scope| {
+            let turn = pool.turn();
+            scope.spawn(|| {
+                waiting.attach_to_current_thread();
+                drop(pool.turn());
+            });
+            while waiting.count() == 0 {
+                turn.run(1, &|_, _| thread::yield_now()).unwrap();
+            }
+        });
+        assert!(running.count() > 0);
+    }
+
+    #[test]
+    fn replaced_pool_runs_while_a_hung_engine_holds_the_old_one() {
+        let pool = ReplaceablePool::new(Pool::new(2));
+        let old = pool.current();
+        let _hung = old.turn();
+        pool.replace();
+        assert_eq!(pool.current().turn().run(4, &|_, _| {}), Ok(()));
+    }
 
     #[test]
     fn every_task_runs_once_whatever_the_width() {

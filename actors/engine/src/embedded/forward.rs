@@ -12,7 +12,7 @@ use std::{
 };
 
 use super::{
-    compute::Pool,
+    compute::ReplaceablePool,
     config::LlamaConfig,
     kernels::{Columns, Kernels, generic::AttendScratch},
     kv_store::{BLOCK_TOKENS, KvShape, KvStore},
@@ -35,7 +35,7 @@ pub(super) struct Model {
     pub(super) config: LlamaConfig,
     pub(super) weights: Weights,
     pub(super) kernels: Kernels,
-    pub(super) pool: Pool,
+    pub(super) pool: ReplaceablePool,
     /// How exactly the inputs of products are rounded.
     pub(super) activations: Activations,
 }
@@ -113,7 +113,7 @@ impl CpuBackend {
     }
 
     fn over(model: Arc<Model>, cache: KvStore) -> Self {
-        let width = model.pool.width();
+        let width = model.pool.current().width();
         Self {
             cache,
             buffers: Buffers::new(model.activations),
@@ -148,7 +148,8 @@ impl Backend for CpuBackend {
         let columns: Vec<Column> = batch.items.iter().enumerate().flat_map(|(i, item)| columns_of(i, item)).collect();
         let model = &*self.model;
         let (hidden, vocab) = (model.config.hidden, model.config.vocab);
-        let pass = Pass { model, turn: model.pool.turn(), batch, workers: &self.workers, products: &self.products };
+        let pool = model.pool.current();
+        let pass = Pass { model, turn: pool.turn(), batch, workers: &self.workers, products: &self.products };
         self.finals.clear();
         for chunk in columns.chunks(CHUNK_TOKENS) {
             pass.chunk(chunk, &mut self.buffers, &mut self.cache)?;

@@ -37,7 +37,7 @@ use twox_hash::XxHash3_64;
 
 pub use self::kernels::speed::{Gain as KernelGain, gains as kernel_gains};
 use self::{
-    compute::Pool,
+    compute::{Pool, ReplaceablePool},
     config::LlamaConfig,
     forward::{CpuBackend, Model},
     gguf_model::GgufModel,
@@ -189,6 +189,7 @@ impl EmbeddedModel {
             eos_ids: opened.eos_ids,
         };
         tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.width(), "model loaded");
+        let pool = ReplaceablePool::new(pool);
         let model = Arc::new(Model { config: opened.config, weights, kernels, pool, activations: options.activations });
         progress(Progress { stage: "checking", share: 1.0 });
         let guides = Arc::new(Guides::new(&opened.bundle, &card));
@@ -204,7 +205,7 @@ impl EmbeddedModel {
     /// Threads that compute.
     #[must_use]
     pub fn threads(&self) -> usize {
-        self.model.pool.width()
+        self.model.pool.current().width()
     }
 
     /// Bytes of one KV block.
@@ -270,6 +271,10 @@ impl LoadedModel for EmbeddedModel {
         };
         let capabilities = Capabilities { card: self.card.clone(), layout_digest: self.layout_digest(), limits };
         Box::new(CoreEngine::new(backend, capabilities).with_guides(self.guides.clone()))
+    }
+
+    fn recover_from_stall(&self) {
+        self.model.pool.replace();
     }
 
     fn prepare(&self, guide: &Guide) -> Result<(), SubmitError> {

@@ -1,7 +1,7 @@
 //! One sequence's call: posted, its answer read event by event, the end told in any case.
 //!
-//! Called by `io`, as a task of its thread, which ends when the engine drops the other end of `given_up`. Bounds: [`BEGIN_WITHIN`]
-//! to the first byte, [`SILENT_MAX`] between two; the news channel, on which it waits, and the server with it.
+//! Called by `io`, as a task of its thread, which ends when the engine drops the other end of `given_up`. Bounds: the timeouts
+//! of [`super::watchdog`]; the news channel, on which it waits, and the server with it.
 
 use std::time::Duration;
 
@@ -17,19 +17,15 @@ use super::{
 };
 use crate::contract::SequenceFault;
 
-/// How long a server may be silent before its answer begins: a long prompt behind others takes its time, and one that hangs is
-/// noticed by its health.
-const BEGIN_WITHIN: Duration = Duration::from_secs(300);
-/// How long it may be silent within an answer.
-const SILENT_MAX: Duration = Duration::from_secs(60);
+/// Timeout for reading the body of an error response.
+const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs a call to its end.
 pub(super) async fn run(shared: &Shared, launch: Launch, outlet: &Outlet) {
     let Launch { id, call, mut reader, .. } = launch;
     let mut outcome = "answered";
     let spoken = async {
-        let posted = timeout(BEGIN_WITHIN, shared.server.post(call.path, &call.body)).await;
-        let answer = posted.map_err(|_| Failure::Late(BEGIN_WITHIN))??;
+        let answer = shared.server.post(call.path, &call.body).await?;
         if answer.status() != 200 {
             return Ok(Some(refused(answer).await));
         }
@@ -86,9 +82,7 @@ async fn listen<F: Future<Output = bool>>(
     mut take: impl FnMut(Option<&Value>) -> F,
 ) -> Result<Option<SequenceFault>, Failure> {
     let (mut events, mut data) = (Events::default(), Vec::new());
-    loop {
-        let next = timeout(SILENT_MAX, answer.bytes()).await.map_err(|_| Failure::Late(SILENT_MAX))?;
-        let Some(bytes) = next? else { break };
+    while let Some(bytes) = answer.bytes().await? {
         events.push(&bytes, &mut data).map_err(|_| Failure::TooLong)?;
         for data in data.drain(..) {
             if data == b"[DONE]" {
@@ -112,7 +106,7 @@ fn unfinished() -> SequenceFault {
 /// What a status that is not 200 means.
 async fn refused(answer: Answer) -> SequenceFault {
     let status = answer.status();
-    let body = timeout(SILENT_MAX, answer.rest()).await.ok().and_then(Result::ok).unwrap_or_default();
+    let body = timeout(ERROR_BODY_TIMEOUT, answer.rest()).await.ok().and_then(Result::ok).unwrap_or_default();
     let said = serde_json::from_slice(&body).ok().and_then(|value: Value| message(&value));
     let said = said.map_or_else(|| format!("status {status}"), |said| format!("status {status}: {said}"));
     match status {

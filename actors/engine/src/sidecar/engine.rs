@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use starling_ids::BlockHash;
+use starling_ids::{BlockHash, Metric};
 use starling_kv::{events::KvEvent, hash::block_hashes, tier::TierInventory};
 use tokio::sync::{Notify, oneshot};
 
@@ -22,12 +22,16 @@ use super::{
     http::Server,
     inventory::Inventory,
     io::{Facts, Io, Launch, News, Shared},
+    watchdog::{Action, PROBE_ID, ServerWatchdog},
     words::Words,
 };
 use crate::contract::{
-    Capabilities, Engine, EngineError, EngineLoad, ExportedBlock, FinishReason, Measured, SequenceDelta, SequenceFault,
-    SequenceId, SequenceRequest, StepOutput, SubmitError, Waker,
+    Capabilities, Engine, EngineError, EngineLoad, ExportedBlock, FinishReason, Measured, SamplingParams,
+    SequenceDelta, SequenceFault, SequenceId, SequenceRequest, StepOutput, StopParams, SubmitError, Waker,
 };
+
+/// Output tokens of a probe request: enough to exercise both prefill and decode.
+const PROBE_TOKENS: u32 = 4;
 
 /// A sequence that the server has; dropping it ends the call.
 struct Airborne {
@@ -55,6 +59,9 @@ pub(super) struct SidecarEngine {
     totals: EngineLoad,
     /// When a first token last came.
     first: Option<Instant>,
+    watchdog: ServerWatchdog,
+    /// Cancels the latest probe request when dropped.
+    probe: Option<oneshot::Sender<()>>,
 }
 
 impl SidecarEngine {
@@ -88,6 +95,8 @@ impl SidecarEngine {
             faults: HashMap::new(),
             totals: EngineLoad::default(),
             first: None,
+            watchdog: ServerWatchdog::new(options.stall),
+            probe: None,
             capabilities,
         }
     }
@@ -103,22 +112,85 @@ impl SidecarEngine {
         match news {
             News::Chunk(id, chunk) => self.chunk(id, chunk, now, output),
             News::Blocks(events) => {
+                if events.iter().any(|event| matches!(event, KvEvent::Stored { .. })) {
+                    self.watchdog.record_activity();
+                }
                 events.iter().for_each(|event| self.inventory.apply(event));
                 output.events.extend(events);
             }
             News::Load(load) => {
+                if load.progress != self.server.progress {
+                    self.watchdog.record_activity();
+                }
                 self.server = load;
                 if let Some(blocks) = self.pool() {
                     self.capabilities.limits.kv_blocks = blocks;
                 }
             }
-            News::Up(facts) => (self.facts, self.away) = (facts, None),
+            News::Up(facts) => {
+                self.facts = facts;
+                self.away = None;
+                if self.watchdog.stall_reason().is_some() {
+                    self.send_probe();
+                }
+            }
             News::Away(why) => {
                 self.server = ServerLoad::default();
                 self.abandon(&why, output);
                 self.away = Some(why);
             }
         }
+    }
+
+    fn check_for_stall(&mut self, now: Instant, output: &mut StepOutput) {
+        match self.watchdog.check(now, self.flights.values_mut().map(|airborne| &mut airborne.flight)) {
+            None => {}
+            Some(Action::FailAll) => {
+                let reason = self.watchdog.stall_reason().unwrap_or_default();
+                tracing::error!(engine = %self.dialect, reason, "engine stalled; restart the server if it does not recover");
+                self.abandon(&reason, output);
+                self.send_probe();
+            }
+            Some(Action::Fail(expired)) => {
+                for id in expired {
+                    self.end(id);
+                    self.fail(
+                        id,
+                        SequenceFault::Gone("timed out waiting for the server's next token".to_owned()),
+                        output,
+                    );
+                }
+            }
+            Some(Action::Probe) => self.send_probe(),
+        }
+    }
+
+    /// Sends a short completion request to a stalled server. The watchdog retries a probe that fails or is not sent.
+    fn send_probe(&mut self) {
+        self.update_up_gauge();
+        let seed = self.capabilities.card.hash_seed;
+        let request = SequenceRequest {
+            id: PROBE_ID,
+            prompt: self.words.tokens("1, 2, 3,").unwrap_or_default().into(),
+            answered: 0,
+            hash_seed: seed,
+            sampling: SamplingParams::greedy(),
+            stop: StopParams { tokens_max: PROBE_TOKENS, tokens_min: 0, token_ids: Vec::new(), ignore_eos: false },
+            logprobs: None,
+            priority: 0,
+            guide: None,
+        };
+        let setting = Setting { model: self.facts.model.as_deref(), words: &self.words, seed };
+        let Ok(call) = dialect::write(self.dialect, &request, &setting) else { return };
+        let Ok(io) = &self.io else { return };
+        let reader = dialect::reader(self.dialect, &request, &self.words);
+        let (cancel, given_up) = oneshot::channel();
+        self.probe = io.launch(Launch { id: PROBE_ID, call, reader, given_up }).is_ok().then_some(cancel);
+    }
+
+    fn update_up_gauge(&self) {
+        metrics::gauge!(Metric::EngineUp.name(), "engine" => self.dialect.label())
+            .set(f64::from(self.available().is_ok()));
     }
 
     /// Blocks of the server's pool, counted in ours.
@@ -143,6 +215,10 @@ impl SidecarEngine {
     }
 
     fn chunk(&mut self, id: SequenceId, chunk: Chunk, now: Instant, output: &mut StepOutput) {
+        if self.watchdog.record_chunk(id, &chunk) {
+            tracing::info!(engine = %self.dialect, "probe request completed; the server has recovered");
+            self.update_up_gauge();
+        }
         // One that was given up meanwhile.
         let Some(airborne) = self.flights.get_mut(&id) else { return };
         let landed = airborne.flight.take(chunk, (&self.words.eos, self.words.vocab));
@@ -268,9 +344,7 @@ impl Engine for SidecarEngine {
                 return Err(SubmitError::Guide(format!("{} cannot go on with an answer half said", self.dialect)));
             }
         }
-        if let Some(why) = &self.away {
-            return Err(SubmitError::Away(why.clone()));
-        }
+        self.available().map_err(SubmitError::Away)?;
         let (waiting, limit) = (self.waiting.len(), self.capabilities.limits.waiting_max as usize);
         if waiting >= limit {
             return Err(SubmitError::Full { waiting, limit });
@@ -289,7 +363,11 @@ impl Engine for SidecarEngine {
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
-        let news = self.io.as_mut().map_err(|why| EngineError::Step(why.clone()))?.news();
+        let io = self.io.as_mut().map_err(|why| EngineError::Step(why.clone()))?;
+        if io.has_failed() {
+            return Err(EngineError::Step("the sidecar I/O thread panicked".to_owned()));
+        }
+        let news = io.news();
         let now = Instant::now();
         let idle = news.is_empty();
         let mut output =
@@ -298,6 +376,7 @@ impl Engine for SidecarEngine {
             self.take(news, now, &mut output);
         }
         self.launch(now, &mut output);
+        self.check_for_stall(now, &mut output);
         Ok(output)
     }
 
@@ -325,7 +404,7 @@ impl Engine for SidecarEngine {
     }
 
     fn available(&self) -> Result<(), String> {
-        self.away.clone().map_or(Ok(()), Err)
+        self.away.clone().or_else(|| self.watchdog.stall_reason()).map_or(Ok(()), Err)
     }
 
     fn wake_by(&mut self, wake: Waker) {

@@ -8,7 +8,10 @@ use std::time::Instant;
 use starling_ids::TokenId;
 
 use super::dialect::{Chunk, End};
-use crate::contract::{FinishReason, SampledToken, SequenceDelta, SequenceFault, SequenceRequest};
+use crate::{
+    contract::{FinishReason, SampledToken, SequenceDelta, SequenceFault, SequenceRequest},
+    stall::StallTimer,
+};
 
 /// See the module.
 #[derive(Debug)]
@@ -26,6 +29,8 @@ pub(super) struct Flight {
     pub(super) sent: Instant,
     /// When its last token came.
     pub(super) last: Option<Instant>,
+    /// Time since the last chunk.
+    pub(super) stall_timer: StallTimer,
 }
 
 /// What a chunk means.
@@ -40,7 +45,16 @@ pub(super) struct Landed {
 impl Flight {
     /// Sent now.
     pub(super) fn new(request: SequenceRequest, cached: u32, now: Instant) -> Self {
-        Self { request, said: 0, cached, cached_told: false, untold: None, sent: now, last: None }
+        Self {
+            request,
+            said: 0,
+            cached,
+            cached_told: false,
+            untold: None,
+            sent: now,
+            last: None,
+            stall_timer: StallTimer::default(),
+        }
     }
 
     /// Blocks that its tokens fill.
@@ -50,6 +64,7 @@ impl Flight {
 
     /// Takes what came.
     pub(super) fn take(&mut self, chunk: Chunk, (eos, vocab): (&[TokenId], u32)) -> Landed {
+        self.stall_timer.reset();
         let Chunk { mut tokens, cached, end } = chunk;
         if let Some(odd) = tokens.iter().find(|token| token.id >= vocab) {
             let said =

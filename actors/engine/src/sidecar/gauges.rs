@@ -2,6 +2,15 @@
 //!
 //! Called by `health`. Series of several engines behind one server are added up, shares averaged. What is not there stays unknown.
 
+/// Counters that advance only when the server computes.
+const PROGRESS_COUNTERS: &[&str] = &[
+    "vllm:prompt_tokens_total",
+    "vllm:generation_tokens_total",
+    "sglang:prompt_tokens_total",
+    "sglang:generation_tokens_total",
+    "llamacpp:n_decode_total",
+];
+
 /// A server's own account.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct ServerLoad {
@@ -13,6 +22,8 @@ pub(super) struct ServerLoad {
     pub(super) kv_share: Option<f64>,
     /// Tokens that its KV memory holds.
     pub(super) kv_tokens: Option<u64>,
+    /// Sum of the [`PROGRESS_COUNTERS`]; only changes are meaningful.
+    pub(super) progress: Option<u64>,
 }
 
 /// Reads the samples of vLLM, SGLang and llama.cpp.
@@ -35,6 +46,7 @@ pub(super) fn read(text: &str) -> ServerLoad {
             .map(|value| value as u32),
         waiting: sum(&["vllm:num_requests_waiting", "sglang:num_queue_reqs", "llamacpp:requests_deferred"])
             .map(|value| value as u32),
+        progress: sum(PROGRESS_COUNTERS).map(|value| value as u64),
         kv_share: share.map(|share| share.clamp(0.0, 1.0)),
         kv_tokens: sum(&["sglang:max_total_num_tokens"]).map(|value| value as u64).or((blocks > 0).then_some(blocks)),
     }
@@ -84,7 +96,13 @@ mod tests {
             vllm:num_requests_running{engine=\"0\",model_name=\"m\"} 3.0\nvllm:num_requests_running{engine=\"1\",model_name=\"m\"} 2.0\n\
             vllm:num_requests_waiting{engine=\"0\",model_name=\"m\"} 7.0\nvllm:kv_cache_usage_perc{engine=\"0\",model_name=\"m\"} 0.25\n\
             vllm:cache_config_info{block_size=\"16\",cache_dtype=\"auto\",num_gpu_blocks=\"1000\",num_gpu_blocks_override=\"None\"} 1.0\n";
-        let load = ServerLoad { running: Some(5), waiting: Some(7), kv_share: Some(0.25), kv_tokens: Some(16_000) };
+        let load = ServerLoad {
+            running: Some(5),
+            waiting: Some(7),
+            kv_share: Some(0.25),
+            kv_tokens: Some(16_000),
+            progress: None,
+        };
         assert_eq!(read(text), load);
     }
 
@@ -102,7 +120,13 @@ mod tests {
     fn sglang_and_llama_cpp_are_read_and_nonsense_is_not() {
         let text = "sglang:num_running_reqs{model_name=\"m\"} 4.0\nsglang:num_queue_reqs{model_name=\"m\"} 1.0\n\
             sglang:token_usage{model_name=\"m\"} 0.5\nsglang:max_total_num_tokens{model_name=\"m\"} 4096\n";
-        let load = ServerLoad { running: Some(4), waiting: Some(1), kv_share: Some(0.5), kv_tokens: Some(4_096) };
+        let load = ServerLoad {
+            running: Some(4),
+            waiting: Some(1),
+            kv_share: Some(0.5),
+            kv_tokens: Some(4_096),
+            progress: None,
+        };
         assert_eq!(read(text), load);
         let load = read("llamacpp:requests_processing 2\nllamacpp:requests_deferred 9\n");
         assert_eq!((load.running, load.waiting, load.kv_share), (Some(2), Some(9), None));

@@ -137,6 +137,11 @@ impl Io {
         launches.try_send(launch).map_err(|error| Box::new(error.into_inner()))
     }
 
+    /// Whether the thread has exited, which only a panic causes.
+    pub(super) fn has_failed(&self) -> bool {
+        self.thread.as_ref().is_some_and(JoinHandle::is_finished)
+    }
+
     /// All news so far; whoever comes later rings again.
     pub(super) fn news(&mut self) -> Vec<News> {
         self.bell.rung.store(false, Ordering::SeqCst);
@@ -164,20 +169,23 @@ impl Drop for Io {
 }
 
 async fn serve(shared: Arc<Shared>, mut launches: mpsc::Receiver<Launch>, outlet: Outlet) {
-    let (mut lasting, mut calls) = (JoinSet::new(), JoinSet::new());
-    lasting.spawn(health::watch(shared.clone(), outlet.clone()));
-    lasting.spawn(events::listen(shared.clone(), outlet.clone()));
+    let mut tasks = JoinSet::new();
+    tasks.spawn(health::watch(shared.clone(), outlet.clone()));
+    tasks.spawn(events::listen(shared.clone(), outlet.clone()));
     loop {
         let launched = tokio::select! {
             launched = launches.recv() => launched,
-            // Each tells its own end.
-            Some(_) = calls.join_next() => continue,
+            Some(result) = tasks.join_next() => match result {
+                Ok(()) => continue,
+                // A task panicked. Ending the thread fails the engine's next step.
+                Err(_) => return,
+            },
         };
         let Some(mut launch) = launched else { return };
         let (shared, outlet) = (shared.clone(), outlet.clone());
         let given_up = std::mem::replace(&mut launch.given_up, oneshot::channel().1);
         // Dropped when it is given up, and its connection with it.
-        calls.spawn(async move {
+        tasks.spawn(async move {
             tokio::select! {
                 biased;
                 _ = given_up => {}

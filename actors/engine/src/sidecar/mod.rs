@@ -21,6 +21,7 @@ mod io;
 mod sse;
 #[cfg(test)]
 mod tests;
+mod watchdog;
 mod words;
 mod zmtp;
 
@@ -34,6 +35,7 @@ use crate::{
     contract::{Capabilities, Engine, EngineLimits, ModelCard},
     embedded,
     loader::{LoadError, LoadedModel, ModelOptions},
+    stall::StallConfig,
 };
 
 pub use events::{Endpoint, EndpointError};
@@ -120,6 +122,8 @@ pub struct ServerOptions {
     pub replay: Option<Endpoint>,
     /// File with the key that it wants as `Authorization: Bearer KEY`. Read once; the key is never logged.
     pub key_file: Option<PathBuf>,
+    /// When the server counts as hung.
+    pub stall: StallConfig,
 }
 
 /// A tokenizer and the way to a server. Its engines are all the same server, so there should be one.

@@ -104,6 +104,7 @@ impl Rig {
             events: events.then(|| at(server.events)),
             replay: replay.then(|| at(server.replay)),
             key_file: None,
+            stall: crate::stall::StallConfig::default(),
         };
         let options = options(EngineKind::Sidecar(dialect), Some(folder.path().to_owned()));
         let model = SidecarModel::load(&options, &server).expect("a model");

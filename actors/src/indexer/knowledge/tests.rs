@@ -397,3 +397,14 @@ fn what_a_silent_worker_holds_is_guessed_until_it_is_old() {
     knowledge.gave(&worker(), LIFE, &chain(1, 4), 6);
     assert_eq!(knowledge.memberships(), 0);
 }
+
+impl Knowledge {
+    /// Panics while holding the write lock.
+    pub(crate) fn poison(&self) {
+        let poison = std::panic::AssertUnwindSafe(|| {
+            let _guard = self.write();
+            panic!("injected");
+        });
+        std::panic::catch_unwind(poison).unwrap_err();
+    }
+}

@@ -1,0 +1,76 @@
+//! Starts and stops the engine thread. A thread cannot be killed, so a hung one is abandoned.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
+    },
+    time::Duration,
+};
+
+use starling_engine::stall::CHECK_INTERVAL;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{
+    engine_thread::{EngineArgs, run},
+    port::Command,
+    watchdog::Watchdog,
+};
+
+/// Engines per worker, including abandoned ones. Each holds a KV pool until its thread exits.
+pub(super) const ENGINES_MAX: usize = 3;
+
+/// How long a stopping thread may take to finish its step and flush the disk tier.
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The running thread. Dropping the handle stops the thread after the current step.
+#[derive(Debug)]
+pub(super) struct EngineThread {
+    stop: Arc<AtomicBool>,
+    wake: SyncSender<Command>,
+    watchdog: Arc<Watchdog>,
+    /// Disconnects when the thread exits.
+    exited: Receiver<()>,
+}
+
+impl EngineThread {
+    /// Starts the thread, named `engine-N`. The engine is built once one of `slots` is free.
+    pub(super) fn start(args: EngineArgs, wake: SyncSender<Command>, slots: Arc<Semaphore>) -> std::io::Result<Self> {
+        let stop = Arc::new(AtomicBool::new(false));
+        let (running, exited) = sync_channel(0);
+        let handle = Self { stop: stop.clone(), wake, watchdog: args.watchdog.clone(), exited };
+        std::thread::Builder::new().name(format!("engine-{}", args.worker.index)).spawn(move || {
+            let _running = running;
+            let Some(_slot) = acquire_slot(&args, &slots, &stop) else { return };
+            run(args, &stop);
+        })?;
+        Ok(handle)
+    }
+}
+
+/// Waits for a free engine slot. Returns `None` if the worker stops first.
+fn acquire_slot(args: &EngineArgs, slots: &Arc<Semaphore>, stop: &AtomicBool) -> Option<OwnedSemaphorePermit> {
+    if slots.available_permits() == 0 {
+        tracing::error!(worker = %args.worker, "{ENGINES_MAX} engine threads are hung; restart the process");
+    }
+    while !stop.load(Ordering::Acquire) {
+        if let Ok(slot) = slots.clone().try_acquire_owned() {
+            return Some(slot);
+        }
+        // Dropping a command rejects it as unavailable.
+        drop(args.commands.recv_timeout(CHECK_INTERVAL));
+    }
+    None
+}
+
+impl Drop for EngineThread {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Release);
+        // A full channel also wakes the thread; a closed one means the thread has exited.
+        self.wake.try_send(Command::Wake).ok();
+        if self.watchdog.is_stalled() || self.exited.recv_timeout(STOP_TIMEOUT) == Err(RecvTimeoutError::Timeout) {
+            tracing::warn!("abandoning an unresponsive engine thread; its memory is released when the thread exits");
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Detects an engine thread that has stopped making progress.
+
+use std::{
+    sync::{
+        atomic::{AtomicBool, AtomicU64, Ordering},
+        mpsc::SyncSender,
+    },
+    time::Duration,
+};
+
+use starling_engine::stall::{CHECK_INTERVAL, Heartbeat, StallTimer};
+
+use super::port::Command;
+
+/// Progress of one engine thread.
+#[derive(Debug, Default)]
+pub(crate) struct Watchdog {
+    pub(super) heartbeat: Heartbeat,
+    silence_ms: AtomicU64,
+    stalled: AtomicBool,
+}
+
+impl Watchdog {
+    /// Returns the time since the engine last made progress.
+    pub(crate) fn silence(&self) -> Duration {
+        Duration::from_millis(self.silence_ms.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled.load(Ordering::Relaxed)
+    }
+
+    /// Resolves when the engine has made no progress for `timeout`.
+    pub(super) async fn wait_for_stall(&self, timeout: Duration, commands: &SyncSender<Command>) {
+        let mut timer = StallTimer::default();
+        let mut previous = 0;
+        while !timer.exceeds(timeout) {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let count = self.heartbeat.count();
+            // The count is zero while the engine is being built.
+            if count == 0 || count != previous {
+                timer.reset();
+            } else {
+                if timer.silence().is_zero() {
+                    // An idle thread responds by running an empty step. A full channel also wakes the thread.
+                    commands.try_send(Command::Wake).ok();
+                }
+                timer.tick(Duration::ZERO);
+            }
+            previous = count;
+            self.silence_ms.store(u64::try_from(timer.silence().as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        }
+        self.stalled.store(true, Ordering::Relaxed);
+    }
+}
