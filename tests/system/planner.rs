@@ -62,13 +62,19 @@ async fn a_side_that_starves_gets_a_worker_of_the_other_and_gives_it_back_when_t
     under_load("a worker computes prompts", (&front, 6), long, async || of("prefill").await >= 2).await;
     assert!(cluster.lists("answers", &front).await && of("decode").await >= 1, "one that answers stays");
     let said = plan(&cluster, &front).await;
-    let first = said["past"].as_array().and_then(|past| past.last()).expect("a decision");
+    // The history is newest first and may also hold scaling advice.
+    let first = said["past"]
+        .as_array()
+        .and_then(|past| past.iter().rfind(|row| row["outcome"] != "advised"))
+        .expect("a decision");
     assert_eq!(first["outcome"], "done", "{first}");
     assert!(first["reason"].as_str().is_some_and(|reason| reason.contains("prompts need")), "{first}");
     // Then the other way round.
-    let before = of("decode").await;
+    // A prefill worker may become a decode worker or an aggregated one.
+    let before = of("prefill").await;
     let short = |kind: usize, turn: usize| ask_long(&model, &format!("{kind} {turn}"), 16);
-    under_load("it answers again", (&front, 10), short, async || of("decode").await > before).await;
+    under_load("it answers again", (&front, 10), short, async || of("decode").await + of("both").await > 4 - before)
+        .await;
     drop(answers);
 }
 

@@ -110,7 +110,18 @@ pub fn need(
     let answers = Answers::new(observation, &sound, shape, (rates, rules));
     let queued: u64 = sound.iter().map(|worker| worker.queued_tokens).sum();
     let queued = queued as f64 * token_ms / 1e3 / drain_secs;
-    let flow = Sides { prefill: prompts.workers(rate, 0.0), decode: answers.workers(rate, shape) };
+    let mut flow = Sides { prefill: prompts.workers(rate, 0.0), decode: answers.workers(rate, shape) };
+    let prefilled: u64 = sound.iter().map(|worker| worker.prefilled).sum();
+    // Clients with a concurrency limit send nothing while their requests are queued, so arrivals alone can make a saturated
+    // fleet look idle. With a backlog, demand is at least the measured throughput.
+    if observation.seen.waiting > 0 || sound.iter().any(|worker| worker.waiting > 0) {
+        let seconds = observation.window.as_secs_f64();
+        let generated: u64 = sound.iter().map(|worker| worker.generated).sum();
+        flow = flow.most(Sides {
+            prefill: prompts.workers(0.0, prefilled as f64 * token_ms / 1e3 / seconds),
+            decode: generated as f64 / seconds / answers.tokens_per_second / answers.use_max,
+        });
+    }
     let sides = Sides {
         prefill: piled(prompts.workers(rate + waiting, queued), flow.prefill),
         decode: piled(answers.workers(rate + waiting, shape).max(answers.held()), flow.decode),
@@ -118,7 +129,6 @@ pub fn need(
     let mut need = Need { sides, flow, prefill_ms: token_ms, batch: answers.batch, ..Need::default() };
     let shares = fleet.shares(need.sides);
     let of = |work: f64, there: f64| if there > 0.0 { work / there } else { 0.0 };
-    let prefilled: u64 = sound.iter().map(|worker| worker.prefilled).sum();
     need.prefill_use = of(prefilled as f64 * token_ms / (observation.window.as_secs_f64() * 1e3), shares.prefill);
     need.decode_use = of(answers.running / answers.batch, shares.decode);
     need.kv_use = answers.kv_use;
@@ -131,7 +141,7 @@ pub fn need(
 
 /// What has piled up calls for a part more than what comes, and it goes over time: for more it would be paid long after.
 fn piled(all: f64, flow: f64) -> f64 {
-    all.min((flow * PILED_MAX).max(flow + 1.0))
+    all.max(flow).min((flow * PILED_MAX).max(flow + 1.0))
 }
 
 impl Need {

@@ -223,3 +223,17 @@ fn a_baseline_takes_differences_and_begins_anew_with_each_life() {
     let seen = baseline.take(two, at(50)).expect("a window");
     assert_eq!((seen.seen.arrivals, seen.missing.len()), (0, 2), "of neither is it known when its counting began");
 }
+
+#[test]
+fn saturated_decode_workers_get_help_when_requests_arrive_in_waves() {
+    let mut cluster = Cluster::new(fleet(0, 2, 2), Rules { scales: false, ..Cluster::acting() });
+    for interval in 0..12 {
+        let mut observation = cluster.flow(Load { rate: 5.0, prompt: 20.0, answer: 500.0 });
+        observation.seen.waiting = 4;
+        // Closed-loop clients finish together, so every other interval has no arrivals.
+        observation.seen.arrivals *= interval % 2 * 2;
+        observation.seen.prompt_tokens *= interval % 2 * 2;
+        cluster.look_at(&observation);
+    }
+    assert_eq!(cluster.fleet().decode, 3, "{:?}", cluster.last);
+}
