@@ -13,7 +13,7 @@ use starling_actors::{
     client::{self, ClusterClient},
     engine::{ModelCard, TokenizerBundle},
     generate::{GenerateError, ServedModel},
-    route::budget::Standing,
+    route::{budget::Standing, catalog::Catalog, wishes::Wishes},
 };
 use starling_cluster::{
     discovery::{InstanceKind, Lifecycle},
@@ -36,8 +36,12 @@ impl Backend for ClusterBackend {
         self.client.models()
     }
 
-    fn announces(&self, model: &ModelId) -> bool {
-        self.client.announces(model)
+    fn versions(&self, model: &ModelId, constraints: &Wishes) -> Vec<ServedModel> {
+        self.client.catalog().eligible_versions(model, constraints)
+    }
+
+    fn is_known_model(&self, model: &ModelId) -> bool {
+        self.client.is_known_model(model)
     }
 
     fn reach(&self, model: &ModelId) -> BoxFuture<'static, ()> {
@@ -74,7 +78,7 @@ impl Backend for ClusterBackend {
     }
 
     fn view(&self, view: View) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-        show(self.mesh.clone(), view)
+        show(self.mesh.clone(), self.client.catalog(), view)
     }
 
     fn readiness(&self) -> Readiness {
@@ -86,14 +90,15 @@ impl Backend for ClusterBackend {
 }
 
 /// What the page shows.
-fn show(mesh: Mesh, view: View) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-    async move { control::view(&mesh, view).await.map_err(|fault| GenerateError::Unavailable(fault.to_string())) }
+fn show(mesh: Mesh, catalog: Arc<Catalog>, view: View) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
+    async move { control::view(&mesh, &catalog, view).await.map_err(|fault| GenerateError::Unavailable(fault.to_string())) }
         .boxed()
 }
 
 /// A node without the gateway role: health, metrics and the page, no models.
 #[derive(Debug)]
 pub(crate) struct NodeBackend {
+    pub(crate) client: ClusterClient,
     pub(crate) mesh: Mesh,
     /// Set once the node serves.
     pub(crate) ready: Arc<AtomicBool>,
@@ -119,7 +124,7 @@ impl Backend for NodeBackend {
     }
 
     fn view(&self, view: View) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
-        show(self.mesh.clone(), view)
+        show(self.mesh.clone(), self.client.catalog(), view)
     }
 
     fn readiness(&self) -> Readiness {

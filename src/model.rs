@@ -2,10 +2,14 @@
 //!
 //! Called by a starting node; `starling fetch` does the first half alone. Bounds: those of [`crate::hub`].
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
+use starling_actors::route::wishes::REVISION;
 use starling_engine::{
-    EngineKind, LoadError, LoadedModel, ModelOptions, Progress, embedded, sidecar::SidecarModel,
+    EngineKind, IdentityOptions, LoadError, LoadedModel, ModelOptions, Progress, embedded, sidecar::SidecarModel,
     simulated::SimulatedModel,
 };
 
@@ -55,7 +59,7 @@ pub(crate) fn title(config: &Config) -> String {
 }
 
 /// The model of the workers, on a thread that may block; nothing without the worker role.
-pub(crate) async fn load(config: &Config) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
+pub(crate) async fn load(config: &Config, data_dir: &Path) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
     if !config.roles.worker {
         return Ok(None);
     }
@@ -72,11 +76,15 @@ pub(crate) async fn load(config: &Config) -> Result<Option<Arc<dyn LoadedModel>>
         batch_tokens_max: config.batch_tokens_max,
         kernel: config.kernel,
         activations: config.activations,
+        identity: IdentityOptions {
+            revision: config.labels.get(REVISION).cloned(),
+            digest_cache: Some(data_dir.join("weight-digests")),
+        },
     };
     let (server, timing) = (config.server.clone(), config.timing);
     let loading = tokio::task::spawn_blocking(move || -> Result<Arc<dyn LoadedModel>, LoadError> {
         match &server {
-            Some(server) => Ok(Arc::new(SidecarModel::load(&options, server)?)),
+            Some(server) => Ok(Arc::new(SidecarModel::load(&options, server, &mut |update| progress.report(&update))?)),
             None if options.kind == EngineKind::Simulated => {
                 Ok(Arc::new(SimulatedModel::with_timing(&options, timing)?))
             }

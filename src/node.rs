@@ -131,7 +131,7 @@ impl Node {
         open_files::raise();
         let home = Home::claim(&config)?;
         let keys = keys(&home)?;
-        let model = step("model", Box::pin(model::load(&config))).await?;
+        let model = step("model", Box::pin(model::load(&config, &home.dir))).await?;
         let served = model.as_ref().map(|model| model.card().id.to_string());
         let mesh = step("mesh", Box::pin(start_mesh(&config, &home, keys))).await?;
         match Box::pin(Self::on_mesh(&config, &mesh, model, &metrics)).await {
@@ -212,7 +212,6 @@ impl Node {
         model: Option<Arc<dyn LoadedModel>>,
         metrics: &PrometheusHandle,
     ) -> Result<(tree::Node, Option<HttpServer>), StartError> {
-        control::serve(mesh);
         let worker = model.map(|model| WorkerRole {
             model,
             engine: model::engine_label(config.engine).to_owned(),
@@ -228,6 +227,7 @@ impl Node {
         let (engine, planner) = (config.manner.clone(), config.planner.clone());
         let options = NodeOptions { worker, router, policy, tiers, engine, ways, queue, spread, planner, joins };
         let cast = step("cast", tree::Node::start(mesh, options)).await?;
+        control::serve(mesh, cast.client().clone());
         let ready = Arc::new(AtomicBool::new(false));
         let http = start_http(config, mesh, &cast, metrics, ready.clone()).await?;
         tokio::select! {
@@ -331,8 +331,11 @@ async fn start_http(
     let Some(http) = config.http else { return Ok(None) };
     let api = config.roles.gateway;
     let (client, of) = (cast.client().clone(), mesh.clone());
-    let backend: Arc<dyn Backend> =
-        if api { Arc::new(ClusterBackend { client, mesh: of }) } else { Arc::new(NodeBackend { mesh: of, ready }) };
+    let backend: Arc<dyn Backend> = if api {
+        Arc::new(ClusterBackend { client, mesh: of })
+    } else {
+        Arc::new(NodeBackend { client, mesh: of, ready })
+    };
     let drain_ms_max = u64::try_from(config.drain.as_millis()).unwrap_or(u64::MAX);
     let settings = GatewayConfig::default();
     let connections_max = open_files::connections_max(config.limits.connections_max);

@@ -9,8 +9,8 @@ pub use starling_actors::{
     tree::{Node, NodeError, NodeOptions, WorkerRole},
 };
 pub use starling_engine::{
-    Capabilities, Engine, EngineError, EngineKind, EngineLimits, LoadError, LoadedModel, ModelCard, ModelOptions,
-    TokenizerBundle,
+    Capabilities, Engine, EngineError, EngineKind, EngineLimits, IdentityOptions, KvIdentity, LoadError, LoadedModel,
+    ModelCard, ModelOptions, TokenizerBundle,
     backend::{Backend, Batch, BatchItem, BlockSlot, Computed, Row},
     core::CoreEngine,
     stall::report_progress,
@@ -31,14 +31,14 @@ const BATCH_TOKENS_MAX: u32 = 2_048;
 
 /// A model over bytes, whose next byte a [`Backend`] chooses. 32,768 tokens of context, a chat template included.
 pub struct TextModel {
-    card: ModelCard,
+    capabilities: Capabilities,
     bundle: TokenizerBundle,
-    make: Box<dyn Fn() -> Box<dyn Engine> + Send + Sync>,
+    make: Box<dyn Fn(Capabilities) -> Box<dyn Engine> + Send + Sync>,
 }
 
 impl std::fmt::Debug for TextModel {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "TextModel({})", self.card.id)
+        write!(f, "TextModel({})", self.capabilities.card.id)
     }
 }
 
@@ -66,12 +66,28 @@ impl TextModel {
             batch_tokens_max: BATCH_TOKENS_MAX,
             kernel: KernelChoice::Auto,
             activations: starling_engine::Activations::default(),
+            identity: Default::default(),
         })?;
         let mut capabilities = base.engine().capabilities().clone();
         "custom".clone_into(&mut capabilities.card.architecture);
-        let (card, bundle) = (capabilities.card.clone(), base.bundle().clone());
-        let make = Box::new(move || Box::new(CoreEngine::new(make(), capabilities.clone())) as Box<dyn Engine>);
-        Ok(Self { card, bundle, make })
+        let make = Box::new(move |capabilities| Box::new(CoreEngine::new(make(), capabilities)) as Box<dyn Engine>);
+        Ok(Self { capabilities, bundle: base.bundle().clone(), make }.with_revision(""))
+    }
+
+    /// Sets the model's revision. Change it whenever the backend's output changes: workers of different revisions
+    /// share no KV blocks and never continue each other's requests.
+    #[must_use]
+    pub fn with_revision(mut self, revision: &str) -> Self {
+        let card = &mut self.capabilities.card;
+        let identity = KvIdentity {
+            model: &card.id,
+            checkpoint: &card.checkpoint,
+            numerics: &card.architecture,
+            bundle_digest: &card.bundle_digest,
+            revision: Some(revision),
+        };
+        card.hash_seed = identity.hash_seed();
+        self
     }
 
     /// The token of a byte.
@@ -105,7 +121,7 @@ fn order() -> &'static ([u8; 256], [u8; 256]) {
 
 impl LoadedModel for TextModel {
     fn card(&self) -> &ModelCard {
-        &self.card
+        &self.capabilities.card
     }
 
     fn bundle(&self) -> &TokenizerBundle {
@@ -113,7 +129,7 @@ impl LoadedModel for TextModel {
     }
 
     fn engine(&self) -> Box<dyn Engine> {
-        (self.make)()
+        (self.make)(self.capabilities.clone())
     }
 }
 

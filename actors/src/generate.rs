@@ -3,7 +3,7 @@
 //! These cross nodes as MessagePack. Fields are only ever appended, each with a default.
 
 use serde::{Deserialize, Serialize};
-use starling_engine::{FinishReason, Guide, ModelCard, SampledToken, SamplingParams, StopParams};
+use starling_engine::{FinishReason, Guide, ModelCard, ModelVersion, SampledToken, SamplingParams, StopParams};
 use starling_ids::{AttemptId, BlockHash, Incarnation, ModelId, RequestId, TokenId, WorkerId};
 use starling_kv::hash::HashSeed;
 use thiserror::Error;
@@ -39,6 +39,10 @@ pub struct GenerateSpec {
     /// What each answer must look like. A worker that cannot follow it refuses the request and names [`GUIDE`].
     #[serde(default)]
     pub guide: Option<Guide>,
+    /// The model version that the prompt was tokenized for; workers of other versions reject the request. With `None`,
+    /// [`crate::client::ClusterClient::generate`] selects a version.
+    #[serde(default)]
+    pub version: Option<ModelVersion>,
 }
 
 /// The `param` of a refusal for its guide; whoever asked knows under which name the client gave it.
@@ -182,13 +186,36 @@ pub struct GenerateFrame {
     pub finish: Option<FinishReason>,
 }
 
+/// One version of a served model. Routing, queueing, KV transfer and failover stay within a version.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct VersionedModel {
+    /// Served model name.
+    pub name: ModelId,
+    /// Digest of the model card.
+    pub version: ModelVersion,
+}
+
+impl VersionedModel {
+    /// Returns the name and version of `card`.
+    #[must_use]
+    pub fn of(card: &ModelCard) -> Self {
+        Self { name: card.id.clone(), version: ModelVersion::of(card) }
+    }
+}
+
+impl std::fmt::Display for VersionedModel {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}@{}", self.name, self.version)
+    }
+}
+
 /// What the router shard is asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteRequest {
     /// The request, for the receipt.
     pub request: RequestId,
-    /// The model.
-    pub model: ModelId,
+    /// The model version whose workers are candidates.
+    pub model: VersionedModel,
     /// Hashes of the prompt's full blocks, in order.
     pub hashes: Vec<BlockHash>,
     /// Tokens in the prompt.
@@ -273,13 +300,17 @@ fn others(known: &[String]) -> String {
     }
 }
 
-/// A model that can be asked for now: at least one worker serves it.
+/// A model version with at least one routable worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServedModel {
     /// Card, as its workers publish it.
     pub card: ModelCard,
     /// Workers serving it, alive and reachable.
     pub workers: usize,
+    /// Digest of `card`.
+    pub version: ModelVersion,
+    /// Concurrent sequences that its workers can decode. Suspect and prefill-only workers do not count.
+    pub capacity: u32,
 }
 
 /// Why a request did not get its answer. Every kind has one HTTP status, in the gateway's table.

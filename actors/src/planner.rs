@@ -16,7 +16,7 @@ pub mod hook;
 mod tests;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
@@ -210,7 +210,8 @@ impl PlannerState {
     fn lead(&mut self, catalog: &Catalog, routers: &[NodeId]) {
         let (own, now) = (self.shared.view.mesh().node().clone(), self.now());
         let leads = |model: &ModelId| slots::rank(model, 0, routers.to_vec()).first() == Some(&own);
-        let mine: Vec<ModelId> = catalog.models.keys().filter(|model| leads(model)).take(MODELS_MAX).cloned().collect();
+        let names: BTreeSet<&ModelId> = catalog.models.keys().map(|model| &model.name).collect();
+        let mine: Vec<ModelId> = names.into_iter().filter(|model| leads(model)).take(MODELS_MAX).cloned().collect();
         let mut board = lock(&self.shared.board);
         self.led.retain(|model, _| {
             let stays = mine.contains(model);

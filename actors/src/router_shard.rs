@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 
 use crate::{
     announce::{announce, withdraw},
-    generate::{RouteNote, RouteReply, RouteRequest},
+    generate::{RouteNote, RouteReply, RouteRequest, VersionedModel},
     indexer::knowledge::Knowledge,
     names,
     plan::SeenAll,
@@ -310,7 +310,7 @@ fn decide(shared: &ShardShared, peer: &NodeId, context: &Context, body: &[u8]) -
 }
 
 /// A decision with its guard: dropped, it is given back.
-fn reserved(mind: &Arc<StateLock<Mind>>, model: ModelId, (decision, receipt): Grant) -> Result<Reserved, Fault> {
+fn reserved(mind: &Arc<StateLock<Mind>>, model: VersionedModel, (decision, receipt): Grant) -> Result<Reserved, Fault> {
     let Decision { ticket, worker, incarnation, hit_blocks, source, .. } = decision;
     let guard = Reservation::new(mind.clone(), model, ticket);
     metrics::counter!(Metric::RouterHitPredicted.name()).increment(u64::from(hit_blocks));
@@ -365,12 +365,12 @@ async fn hold(guard: Reservation, tx: StreamTx, mut rx: StreamRx, context: Conte
 #[derive(Debug)]
 struct Reservation {
     mind: Arc<StateLock<Mind>>,
-    model: ModelId,
+    model: VersionedModel,
     ticket: Ticket,
 }
 
 impl Reservation {
-    fn new(mind: Arc<StateLock<Mind>>, model: ModelId, ticket: Ticket) -> Self {
+    fn new(mind: Arc<StateLock<Mind>>, model: VersionedModel, ticket: Ticket) -> Self {
         metrics::gauge!(Metric::RouterReservations.name()).increment(1.0);
         Self { mind, model, ticket }
     }
@@ -380,7 +380,7 @@ impl Reservation {
         let Some(mut mind) = self.mind.lock() else { return };
         let now = mind.now();
         if let RouteNote::Ended(outcome) = &note {
-            mind.ended(&self.model, outcome);
+            mind.ended(&self.model.name, outcome);
         }
         let Some(desk) = mind.desks.desk(&self.model) else { return };
         let turned = turn_breaker(desk, self.ticket, note, now);
@@ -391,7 +391,7 @@ impl Reservation {
         }
         drop(mind);
         if ended {
-            show(&self.model, regret);
+            show(&self.model.name, regret);
         }
     }
 }

@@ -68,6 +68,7 @@ impl TestModel {
         let card = ModelCard {
             id: ModelId::new("test").expect("name"),
             architecture: "test".to_owned(),
+            checkpoint: String::new(),
             context_length: CONTEXT,
             vocab_size: 10_000,
             block_tokens: BLOCK_TOKENS as u32,
@@ -408,6 +409,7 @@ pub(crate) fn spec(prompt: Vec<TokenId>, tokens_max: u32) -> GenerateSpec {
         adapter: None,
         so_far: Vec::new(),
         guide: None,
+        version: None,
     }
 }
 

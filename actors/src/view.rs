@@ -18,7 +18,10 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::{cards::Cards, route::catalog::Catalog};
+use crate::{
+    cards::Cards,
+    route::{catalog::Catalog, recent_models::RecentModels},
+};
 
 /// Cards being fetched at one time.
 const FETCHES_MAX: usize = 32;
@@ -36,6 +39,7 @@ pub struct View {
     /// Rises with every change of the directory and with every card that came.
     changes: watch::Sender<u64>,
     fetching: Mutex<BTreeSet<BlobDigest>>,
+    recent_models: Mutex<RecentModels>,
     tasks: TaskOwner,
 }
 
@@ -56,6 +60,7 @@ impl View {
             read: ArcSwapOption::empty(),
             changes: watch::Sender::new(0),
             fetching: Mutex::default(),
+            recent_models: Mutex::default(),
             tasks: TaskOwner::isolated(FETCHES_MAX + 1),
         });
         let follower = follow(Arc::downgrade(&view), mesh.watch());
@@ -78,8 +83,24 @@ impl View {
         let blobs = self.mesh.blobs();
         let catalog = Arc::new(Catalog::read(&snapshot, |digest| self.cards.get(&blobs, digest)));
         catalog.missing.iter().for_each(|digest| self.fetch(*digest));
+        // Recorded before the new catalog is visible, so that a departing model is never briefly unknown.
+        if let Some(previous) = self.read.load().as_ref() {
+            for model in previous.catalog.announced.difference(&catalog.announced) {
+                self.recent_models().record(model, Instant::now().into_std());
+            }
+        }
         self.read.store(Some(Arc::new(Read { snapshot, change, catalog: catalog.clone() })));
         catalog
+    }
+
+    /// Returns whether a worker announces this model or recently did.
+    #[must_use]
+    pub fn is_known_model(self: &Arc<Self>, model: &ModelId) -> bool {
+        self.catalog().announced.contains(model) || self.recent_models().contains(model, Instant::now().into_std())
+    }
+
+    fn recent_models(&self) -> std::sync::MutexGuard<'_, RecentModels> {
+        self.recent_models.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Resolves with every change of the directory, and with every card that came.

@@ -45,7 +45,7 @@ use starling_cluster::{
     supervise::{Handle, TaskOwner},
 };
 use starling_engine::{
-    Capabilities, EngineLoad, LoadedModel,
+    Capabilities, EngineLoad, LoadedModel, ModelVersion,
     simulated::faults::{Fault, FaultSwitch},
 };
 use starling_ids::{Incarnation, WorkerId};
@@ -55,10 +55,12 @@ use tokio::sync::{Semaphore, watch};
 use crate::{
     announce::{announce, withdraw},
     cache_report::{self, CacheRow},
-    cards, names,
+    cards,
+    generate::GenerateSpec,
+    names,
     report::LoadReport,
     route::{
-        catalog::SILENT,
+        catalog::{MODEL_VERSION, SILENT},
         split::{KvLink, Role},
         wishes::ADAPTER,
     },
@@ -89,6 +91,8 @@ pub struct WorkerShared {
     pub(crate) incarnation: Incarnation,
     pub(crate) mesh: Mesh,
     pub(crate) model: Arc<dyn LoadedModel>,
+    /// The published [`ModelVersion`]. It changes if an external engine restarts with another model or context length.
+    version: AtomicU64,
     /// The blob with the model's tokenizer.
     bundle: Option<BlobDigest>,
     /// `embedded`, `simulated`, `vllm` …: for tables.
@@ -147,6 +151,7 @@ impl WorkerShared {
             incarnation: mesh.incarnation(),
             mesh: mesh.clone(),
             model: role.model.clone(),
+            version: AtomicU64::new(ModelVersion::of(role.model.card()).0),
             bundle,
             engine: role.engine.clone(),
             tiers,
@@ -210,6 +215,12 @@ impl WorkerShared {
         before
     }
 
+    /// Returns whether `spec` is for this worker's model version. A sender with a stale catalog may name another.
+    pub(crate) fn serves(&self, spec: &GenerateSpec) -> bool {
+        spec.model == self.model.card().id
+            && spec.version.is_none_or(|version| version.0 == self.version.load(Ordering::SeqCst))
+    }
+
     /// Whether its requests should leave.
     fn wish(&self) {
         self.leave.send_replace(self.draining.load(Ordering::SeqCst) || !self.duty().decodes());
@@ -266,6 +277,11 @@ impl WorkerShared {
         labels.insert("role".to_owned(), self.duty().to_string());
         labels.insert("epoch".to_owned(), self.epoch.load(Ordering::Relaxed).to_string());
         labels.extend(self.adapters.iter().map(|name| (format!("{ADAPTER}{name}"), "yes".to_owned())));
+        if let Some(capabilities) = capabilities {
+            let version = ModelVersion::of(&capabilities.card);
+            self.version.store(version.0, Ordering::SeqCst);
+            labels.insert(MODEL_VERSION.to_owned(), version.to_string());
+        }
         if self.silent {
             labels.insert(SILENT.to_owned(), "off".to_owned());
         }
@@ -388,7 +404,16 @@ impl Actor for Worker {
                 if !shared.draining.load(Ordering::SeqCst) {
                     shared.publish(Lifecycle::Serving, Some(&capabilities));
                 }
-                tracing::info!(worker = %shared.id, model = %capabilities.card.id, "worker serves");
+                let card = &capabilities.card;
+                tracing::info!(
+                    worker = %shared.id,
+                    model = %card.id,
+                    version = %ModelVersion::of(card),
+                    checkpoint = card.checkpoint,
+                    tokenizer = card.bundle_digest.get(..12),
+                    context_length = card.context_length,
+                    "worker is serving"
+                );
                 Ok(())
             }
             WorkerMsg::Engine(EngineNews::Away(reason)) => {

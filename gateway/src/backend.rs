@@ -72,11 +72,16 @@ pub enum View {
 /// What the gateway needs of the cluster. All calls but [`Backend::generate`], [`Backend::bundle`] and [`Backend::view`] answer from
 /// local state at once.
 pub trait Backend: Send + Sync + 'static {
-    /// Models that can be asked for now, sorted by id, each once.
+    /// Returns every routable model version, sorted by model name.
     fn models(&self) -> Vec<ServedModel>;
 
-    /// Whether some worker names this model, also one that cannot be asked now.
-    fn announces(&self, _model: &ModelId) -> bool {
+    /// Returns the versions of `model` that a request with these routing constraints should try.
+    fn versions(&self, model: &ModelId, _constraints: &Wishes) -> Vec<ServedModel> {
+        self.models().into_iter().filter(|served| served.card.id == *model).collect()
+    }
+
+    /// Returns whether a worker announces this model or recently did, even if none is routable now.
+    fn is_known_model(&self, _model: &ModelId) -> bool {
         false
     }
 

@@ -141,7 +141,7 @@ impl App {
             |_| Fault::Validate(crate::openai::validate::ValidateError::value("model", "is not a model's name")),
             |id| {
                 // A model whose workers are out of reach for a moment is worth another try; an unknown one is not.
-                let here = self.backend.announces(&id);
+                let here = self.backend.is_known_model(&id);
                 let away = || GenerateError::Unavailable(format!("no worker of `{id}` can be reached now"));
                 Fault::Generate(if here { away() } else { GenerateError::UnknownModel(id) })
             },

@@ -1,6 +1,6 @@
 //! `GET /v1/models` and `GET /v1/models/{id}`, from what this node knows.
 
-use std::sync::Arc;
+use std::{cmp::Reverse, sync::Arc};
 
 use axum::{
     extract::{Path, State, rejection::PathRejection},
@@ -26,7 +26,11 @@ pub(crate) async fn list(State(app): State<Arc<App>>, headers: HeaderMap) -> Res
     }
     let mut out = buffer();
     out.extend_from_slice(b"{\"object\":\"list\",\"data\":[");
-    for (index, served) in app.backend.models().iter().enumerate() {
+    // Each model is listed once, with its longest context.
+    let mut models = app.backend.models();
+    models.sort_by_key(|served| (served.card.id.clone(), Reverse(served.card.context_length)));
+    models.dedup_by(|a, b| a.card.id == b.card.id);
+    for (index, served) in models.iter().enumerate() {
         if index > 0 {
             out.extend_from_slice(b",");
         }

@@ -16,6 +16,8 @@ Examples:
 
 An instance takes requests when its life is `serving` and its node is alive, as a
 last resort also when its node is suspect.
+Workers of one model with different weights, templates or context lengths have
+different versions, which share the traffic by capacity.
 Lives: joining, warming, serving, draining, drained, gone.
 
 Exit codes: 0 printed, 2 wrong command line, 3 no node answered.";
@@ -34,7 +36,8 @@ impl Instances {
         if self.inspect.json {
             return print_json(&rows);
         }
-        let columns = ["endpoint", "node", "kind", "life", "node state", "routable", "capacity", "model", "labels"];
+        let columns =
+            ["endpoint", "node", "kind", "life", "node state", "routable", "capacity", "model", "version", "labels"];
         let mut out = table::table(&columns);
         for row in rows {
             out.add_row([
@@ -43,9 +46,10 @@ impl Instances {
                 row.kind,
                 row.lifecycle,
                 row.node_state,
-                row.routable,
+                row.excluded.map_or(row.routable, |reason| format!("no: {reason}")),
                 table::or_dash(row.capacity),
                 table::or_dash(row.model),
+                table::or_dash(row.version),
                 table::labels(&row.labels),
             ]);
         }

@@ -2,19 +2,27 @@
 //!
 //! They cross nodes as MessagePack and are printed as tables or JSON; fields are only ever appended.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 use starling_actors::{
     cache_report::CacheRow,
+    names,
     planner::board::PlanRow,
-    route::receipt::{Outcome, Receipt},
+    route::{
+        catalog::{Catalog, MODEL_VERSION},
+        receipt::{Outcome, Receipt},
+    },
 };
 use starling_cluster::{
-    discovery::{InstanceKind, Routable, Snapshot},
+    discovery::{Instance, InstanceKind, NodeView, Routable, Snapshot},
     supervise,
 };
-use starling_ids::{ModelId, NodeId};
+use starling_ids::{ModelId, NodeId, WorkerId};
 
 /// One member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +79,12 @@ pub struct InstanceRow {
     /// Whether requests may be sent to it now: `yes`, `last resort` or `no`.
     #[serde(default)]
     pub routable: String,
+    /// The model version of a worker.
+    #[serde(default)]
+    pub version: Option<String>,
+    /// Why a live, serving worker is excluded from routing.
+    #[serde(default)]
+    pub excluded: Option<String>,
 }
 
 /// Every decision about one request that some router remembers.
@@ -213,21 +227,36 @@ pub(super) fn node_rows(snapshot: &Snapshot, own: &NodeId, clash: Option<SocketA
 
 /// Every instance, sorted by endpoint and node.
 #[must_use]
-pub(super) fn instance_rows(snapshot: &Snapshot) -> Vec<InstanceRow> {
+pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<InstanceRow> {
+    let routed: BTreeSet<&WorkerId> = catalog.workers().map(|(_, worker)| &worker.id).collect();
+    let exclusion_reason = |view: &NodeView, instance: &Instance| {
+        let id = WorkerId { node: view.record.node.clone(), index: names::worker_index(&instance.endpoint)? };
+        if instance.kind != InstanceKind::Worker || view.routable(instance) == Routable::No || routed.contains(&id) {
+            return None;
+        }
+        let refusal = catalog.refused.iter().find(|(worker, _)| *worker == id);
+        Some(refusal.map_or("model card not fetched yet", |(_, reason)| reason).to_owned())
+    };
     let views = snapshot.nodes.iter();
     let pairs = views.flat_map(|view| view.record.instances.iter().map(move |instance| (view, instance)));
     let mut rows: Vec<InstanceRow> = pairs
-        .map(|(view, instance)| InstanceRow {
-            endpoint: instance.endpoint.to_string(),
-            node: view.record.node.to_string(),
-            incarnation: view.record.incarnation.0,
-            kind: kind(instance.kind).to_owned(),
-            lifecycle: instance.lifecycle.label().to_owned(),
-            node_state: view.state.label().to_owned(),
-            model: instance.model.as_ref().map(ToString::to_string),
-            labels: instance.labels.clone(),
-            capacity: instance.capacity,
-            routable: routable(view.routable(instance)).to_owned(),
+        .map(|(view, instance)| {
+            let excluded = exclusion_reason(view, instance);
+            let mut labels = instance.labels.clone();
+            InstanceRow {
+                endpoint: instance.endpoint.to_string(),
+                node: view.record.node.to_string(),
+                incarnation: view.record.incarnation.0,
+                kind: kind(instance.kind).to_owned(),
+                lifecycle: instance.lifecycle.label().to_owned(),
+                node_state: view.state.label().to_owned(),
+                model: instance.model.as_ref().map(ToString::to_string),
+                version: labels.remove(MODEL_VERSION),
+                labels,
+                capacity: instance.capacity,
+                routable: routable(if excluded.is_some() { Routable::No } else { view.routable(instance) }).to_owned(),
+                excluded,
+            }
         })
         .collect();
     rows.sort_by(|a, b| (&a.endpoint, &a.node).cmp(&(&b.endpoint, &b.node)));
@@ -271,8 +300,12 @@ fn kind(kind: InstanceKind) -> &'static str {
 mod tests {
     use std::sync::Arc;
 
-    use starling_cluster::discovery::{Instance, Lifecycle, NodeRecord, NodeState, NodeView};
+    use starling_actors::route::catalog::Card;
+    use starling_cluster::blobs::BlobDigest;
+    use starling_cluster::discovery::{Lifecycle, NodeRecord, NodeState};
+    use starling_engine::{Capabilities, EngineLimits, ModelCard};
     use starling_ids::{EndpointName, Incarnation};
+    use starling_kv::hash::HashSeed;
 
     use super::*;
 
@@ -280,6 +313,7 @@ mod tests {
         let instance = |endpoint: &str, kind| Instance {
             labels: [("engine".to_owned(), "simulated".to_owned())].into(),
             capacity: Some(16),
+            card: Some(BlobDigest([1; 32])),
             ..Instance::new(EndpointName::new(endpoint).unwrap(), kind, Lifecycle::Serving)
         };
         let view = |name: &str, state, instances| NodeView {
@@ -303,9 +337,34 @@ mod tests {
         }
     }
 
+    fn rows_with_card(card: &Card) -> Vec<InstanceRow> {
+        instance_rows(&snapshot(), &Catalog::read(&snapshot(), |_| card.clone()))
+    }
+
+    #[test]
+    fn excluded_worker_is_not_listed_as_routable() {
+        for card in [Card::Missing, Card::Unreadable] {
+            let rows = rows_with_card(&card);
+            assert_eq!(rows.iter().map(|row| row.routable.as_str()).collect::<Vec<_>>(), ["yes", "no", "no"]);
+            assert!(rows[1].excluded.is_some());
+        }
+    }
+
     #[test]
     fn instances_are_sorted_by_endpoint_then_node() {
-        let rows = instance_rows(&snapshot());
+        let card = ModelCard {
+            id: ModelId::new("m").unwrap(),
+            architecture: String::new(),
+            checkpoint: String::new(),
+            context_length: 64,
+            vocab_size: 64,
+            block_tokens: 16,
+            bundle_digest: String::new(),
+            eos_ids: Vec::new(),
+            hash_seed: HashSeed(0),
+        };
+        let limits = EngineLimits { sequences_max: 16, waiting_max: 1, batch_tokens_max: 16, kv_blocks: 4 };
+        let rows = rows_with_card(&Card::Known(Arc::new(Capabilities { card, layout_digest: 0, limits })));
         let order: Vec<_> = rows.iter().map(|row| (row.kind.as_str(), row.node.as_str())).collect();
         assert_eq!(order, [("router", "a"), ("worker", "a"), ("worker", "b")]);
         assert_eq!((rows[2].node_state.as_str(), rows[2].routable.as_str()), ("suspect", "last resort"));

@@ -10,6 +10,7 @@ use futures::{StreamExt, future::BoxFuture};
 use serde::{Serialize, de::DeserializeOwned};
 use starling_actors::{
     cache_report::CacheRow,
+    client::ClusterClient,
     names::{OP_CACHES, OP_DRAIN, OP_FAULT, OP_NEWEST, OP_PLAN, OP_RECEIPTS, OP_ROLE},
     planner::board::PlanRow,
     route::{receipt::Receipt, split::Role},
@@ -36,11 +37,13 @@ const MEMBER_ANSWERS_WITHIN: Duration = Duration::from_secs(2);
 type Answer = BoxFuture<'static, Result<Bytes, Fault>>;
 
 /// Registers every operation at the mesh.
-pub fn serve(mesh: &Mesh) {
+pub fn serve(mesh: &Mesh, client: ClusterClient) {
     answer(mesh, op::NODES, |mesh, _| {
         Box::pin(async move { encode(&node_rows(&mesh.snapshot(), mesh.node(), mesh.rival())) })
     });
-    answer(mesh, op::INSTANCES, |mesh, _| Box::pin(async move { encode(&instance_rows(&mesh.snapshot())) }));
+    answer(mesh, op::INSTANCES, move |mesh, _| {
+        Box::pin(std::future::ready(encode(&instance_rows(&mesh.snapshot(), &client.catalog()))))
+    });
     answer(mesh, op::ACTORS_LOCAL, |mesh, _| Box::pin(async move { encode(&local_actors(&mesh)) }));
     answer(mesh, op::ACTORS, |mesh, _| Box::pin(async move { encode(&all_actors(&mesh).await) }));
     answer(mesh, op::CACHES, |mesh, _| Box::pin(async move { encode(&caches(&mesh).await) }));
@@ -68,7 +71,7 @@ pub fn serve(mesh: &Mesh) {
 }
 
 /// Registers one operation.
-fn answer(mesh: &Mesh, op: &'static str, handler: fn(Mesh, Bytes) -> Answer) {
+fn answer(mesh: &Mesh, op: &'static str, handler: impl Fn(Mesh, Bytes) -> Answer + Send + Sync + 'static) {
     let own = mesh.clone();
     mesh.serve_op(op, Arc::new(move |_from: NodeId, body: Bytes| handler(own.clone(), body)));
 }

@@ -4,6 +4,7 @@
 
 use bytes::Bytes;
 use serde::Serialize;
+use starling_actors::route::catalog::Catalog;
 use starling_cluster::{
     mesh::Mesh,
     stream::{Fault, FaultKind},
@@ -22,10 +23,10 @@ const REQUESTS: u32 = 50;
 ///
 /// # Errors
 /// What was found cannot be written down.
-pub(crate) async fn view(mesh: &Mesh, view: View) -> Result<Bytes, Fault> {
+pub(crate) async fn view(mesh: &Mesh, catalog: &Catalog, view: View) -> Result<Bytes, Fault> {
     match view {
         View::Nodes => json(&node_rows(&mesh.snapshot(), mesh.node(), mesh.rival())),
-        View::Instances => json(&instance_rows(&mesh.snapshot())),
+        View::Instances => json(&instance_rows(&mesh.snapshot(), catalog)),
         View::Actors => json(&all_actors(mesh).await),
         View::Caches => json(&caches(mesh).await),
         View::Plan => json(&plans(mesh).await),

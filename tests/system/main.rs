@@ -33,6 +33,7 @@ mod net;
 mod net_edge;
 mod planner;
 mod rest;
+mod rollout;
 mod serve;
 mod sidecar;
 mod supervision;

@@ -24,6 +24,8 @@ pub struct ModelCard {
     pub id: ModelId,
     /// `llama`, or `simulated`.
     pub architecture: String,
+    /// Identifies the weights and model configuration: a content digest or a hub commit. Empty if there are no weights.
+    pub checkpoint: String,
     /// Longest prompt plus answer, in tokens.
     pub context_length: u32,
     /// Number of token ids; every id is below it.
@@ -34,7 +36,7 @@ pub struct ModelCard {
     pub bundle_digest: String,
     /// Tokens that end an answer.
     pub eos_ids: Vec<TokenId>,
-    /// Seeds the block hashes of this model: model name and tokenizer digest. A request adds adapter and salt.
+    /// Seeds the block hashes of this model; see [`crate::KvIdentity`]. A request adds adapter and salt.
     pub hash_seed: HashSeed,
 }
 
@@ -51,7 +53,7 @@ pub struct EngineLimits {
     pub kv_blocks: u32,
 }
 
-/// What an engine offers; fixed for its life.
+/// What an engine offers. An external engine may report different values after it reconnects.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
     /// The model.

@@ -14,6 +14,7 @@ pub mod core;
 pub mod embedded;
 pub mod guide;
 pub mod hub;
+pub mod identity;
 pub mod loader;
 pub mod sampling;
 pub mod scheduler;
@@ -28,4 +29,5 @@ pub use contract::{
     TokenLogprob, Waker,
 };
 pub use guide::Guide;
+pub use identity::{IdentityOptions, KvIdentity, ModelVersion};
 pub use loader::{Activations, EngineKind, KernelChoice, LoadError, LoadedModel, ModelOptions, Progress, load};

@@ -11,6 +11,7 @@ use crate::{
     contract::{Engine, ModelCard, SubmitError},
     embedded::EmbeddedModel,
     guide::Guide,
+    identity::IdentityOptions,
     sidecar::Dialect,
     simulated::SimulatedModel,
 };
@@ -73,12 +74,14 @@ pub struct ModelOptions {
     pub kernel: KernelChoice,
     /// Precision of the embedded engine's inputs to products.
     pub activations: Activations,
+    /// Revision name and digest cache.
+    pub identity: IdentityOptions,
 }
 
 /// What loading is doing, for a person who waits.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Progress {
-    /// `reading`, `repacking`, `checking`.
+    /// `reading`, `hashing`, `repacking`, `checking`.
     pub stage: &'static str,
     /// Work done, 0 to 1.
     pub share: f32,

@@ -2,19 +2,23 @@
 //!
 //! Called by [`super::ClusterClient::generate`]. The way from there is [`super::journey`].
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use starling_cluster::stream::Context;
-use starling_engine::ModelCard;
 use tokio::time::{Instant, timeout_at};
+use twox_hash::XxHash3_64;
 
 use super::{Call, GenerateStream, Inner, REACH_WAIT, budget::pay, journey::Journey, question::Hashing};
-use crate::generate::{GenerateError, GenerateSpec};
+use crate::{
+    generate::{GenerateError, ServedModel},
+    route::{versions, wishes::Wishes},
+};
 
-pub(super) async fn generate(inner: &Arc<Inner>, call: Call) -> Result<GenerateStream, GenerateError> {
+pub(super) async fn generate(inner: &Arc<Inner>, mut call: Call) -> Result<GenerateStream, GenerateError> {
     let deadline = Instant::now() + call.time_left.min(Duration::from_secs(86_400));
     inner.view.reach(&call.spec.model, deadline.min(Instant::now() + REACH_WAIT)).await;
-    let card = card(inner, &call.spec)?;
+    let ServedModel { card, version, .. } = select_version(inner, &call)?;
+    call.spec.version = Some(version);
     let paid = timeout_at(deadline, pay(inner, &call)).await;
     let charge = paid.map_err(|_| GenerateError::Deadline)??;
     let hashing = Hashing::of(&call.spec, &card);
@@ -31,25 +35,31 @@ pub(super) async fn generate(inner: &Arc<Inner>, call: Call) -> Result<GenerateS
     Ok(GenerateStream::new(opened, routed, journey))
 }
 
-/// The card of the model asked for, and whether the request can fit it at all.
-fn card(inner: &Inner, spec: &GenerateSpec) -> Result<ModelCard, GenerateError> {
+/// Selects the model version for a call: the one it names, or else one whose context fits the prompt.
+fn select_version(inner: &Inner, call: &Call) -> Result<ServedModel, GenerateError> {
+    let spec = &call.spec;
+    let name = &spec.model;
     let catalog = inner.view.catalog();
-    let Some(model) = catalog.models.get(&spec.model) else {
-        let name = spec.model.clone();
-        return Err(if catalog.announced.contains(&name) {
+    let constraints = Wishes { adapter: spec.adapter.clone(), ..call.wishes.clone() };
+    let mut candidates = catalog.eligible_versions(name, &constraints);
+    candidates.retain(|served| spec.version.is_none_or(|version| version == served.version));
+    let Some(context) = candidates.iter().map(|served| served.card.context_length as usize).max() else {
+        return Err(if inner.view.is_known_model(name) {
             GenerateError::Unavailable(format!("the workers of `{name}` are starting or leaving"))
         } else {
-            GenerateError::UnknownModel(name)
+            GenerateError::UnknownModel(name.clone())
         });
     };
-    if let Some(adapter) = spec.adapter.as_ref().filter(|adapter| !model.adapters().contains(adapter.as_str())) {
-        let known = model.adapters().into_iter().map(str::to_owned).collect();
-        return Err(GenerateError::UnknownAdapter { model: spec.model.clone(), adapter: adapter.clone(), known });
+    if let Some(adapter) = &spec.adapter {
+        let known: BTreeSet<&str> = catalog.versions(name).flat_map(|(_, model)| model.adapters()).collect();
+        if !known.contains(adapter.as_str()) {
+            let known = known.into_iter().map(str::to_owned).collect();
+            return Err(GenerateError::UnknownAdapter { model: name.clone(), adapter: adapter.clone(), known });
+        }
     }
-    let context = model.card.context_length as usize;
+    let key = call.session.as_ref().map_or(call.request.0 as u64, |session| XxHash3_64::oneshot(session.as_bytes()));
+    versions::rank(&mut candidates, key);
     let prompt = spec.prompt.len();
-    if prompt >= context {
-        return Err(GenerateError::ContextLength { prompt, context });
-    }
-    Ok(model.card.clone())
+    let fitting = candidates.into_iter().find(|served| prompt < served.card.context_length as usize);
+    fitting.ok_or(GenerateError::ContextLength { prompt, context })
 }

@@ -25,7 +25,6 @@ use super::{
 use crate::{
     generate::{Accepted, GenerateError, GenerateFrame, GenerateSpec, KvSource, Moves, RouteNote, RouteRequest, SoFar},
     names,
-    route::wishes::REVISION,
 };
 
 /// Workers tried for one beginning of a request.
@@ -67,8 +66,6 @@ pub(super) struct Journey {
     fruitless: u32,
     /// It runs there, and looks for a place to go on.
     moves: Option<Moves>,
-    /// Which weights began the answer, when their worker says so.
-    revision: Option<String>,
 }
 
 /// [`crate::generate::WorkerRequest`] without owning it.
@@ -91,8 +88,8 @@ impl Journey {
         deadline: Instant,
     ) -> Self {
         let (begun, losses, fruitless) = (Instant::now(), 0, 0);
-        let (charge, slip, moves, revision) = (None, None, None, None);
-        Self { inner, ask, hashing, spec, context, deadline, begun, losses, charge, slip, fruitless, moves, revision }
+        let (charge, slip, moves) = (None, None, None);
+        Self { inner, ask, hashing, spec, context, deadline, begun, losses, charge, slip, fruitless, moves }
     }
 
     /// A worker that takes the request, and its stream.
@@ -111,10 +108,10 @@ impl Journey {
             let found = self.find(Tries::default()).await;
             let lost = matches!(found, Err(GenerateError::Unavailable(_)));
             let view = self.inner.view.clone();
-            if !lost || !view.catalog().may_come(&self.ask.model) || Instant::now() >= until {
+            if !lost || !view.catalog().may_come(&self.spec.model) || Instant::now() >= until {
                 return found;
             }
-            view.reach(&self.ask.model, until).await;
+            view.reach(&self.spec.model, until).await;
             if !view.catalog().models.contains_key(&self.ask.model) || !self.inner.failures.retry() {
                 return found;
             }
@@ -146,9 +143,6 @@ impl Journey {
         }
         tracing::info!(request = %self.ask.request, %worker, %error, "its worker was lost; the request goes on elsewhere");
         self.ask.begun = true;
-        if !self.spec.so_far.is_empty() {
-            self.ask.wishes.revision.clone_from(&self.revision);
-        }
         let until = self.deadline.min(Instant::now() + WAIT_MAX);
         let outcome = timeout_at(until, async {
             loop {
@@ -178,7 +172,6 @@ impl Journey {
             moves: Some(moves),
             charge: None,
             slip: self.slip.clone(),
-            revision: self.revision.clone(),
             ..*self
         };
         self.context.attempt = AttemptId(self.context.attempt.0.saturating_add(TRIES_MAX + CROWDED_MAX));
@@ -229,7 +222,6 @@ impl Journey {
             self.context.attempt = AttemptId(self.context.attempt.0.saturating_add(1));
             match opened {
                 Ok(opened) => {
-                    self.revision = self.revision_of(&routed.worker);
                     if let (Some(slip), Some(receipt)) = (&self.slip, routed.receipt.clone()) {
                         slip.push(receipt);
                     }
@@ -258,14 +250,6 @@ impl Journey {
             }
         }
         Err(tries.verdict())
-    }
-
-    /// Which weights a worker has, as its labels say.
-    fn revision_of(&self, worker: &WorkerId) -> Option<String> {
-        let catalog = self.inner.view.catalog();
-        let workers = &catalog.models.get(&self.ask.model)?.workers;
-        let at = workers.binary_search_by(|known| known.id.cmp(worker)).ok()?;
-        workers[at].labels.get(REVISION).cloned()
     }
 
     /// A worker failed the request before its first token.

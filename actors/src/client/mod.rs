@@ -27,7 +27,7 @@ use tokio::time::Instant;
 use crate::{
     generate::{GenerateError, GenerateSpec, ServedModel},
     indexer::knowledge::Knowledge,
-    route::{budget::Standing, wishes::Wishes},
+    route::{budget::Standing, catalog::Catalog, wishes::Wishes},
     view::View,
 };
 use budget::Budgets;
@@ -105,21 +105,22 @@ impl ClusterClient {
         Self { inner: Arc::new(inner) }
     }
 
-    /// Models that can be asked for now, sorted by name: those and only those that [`ClusterClient::generate`] can route.
+    /// Returns every routable model version, sorted by name.
     #[must_use]
     pub fn models(&self) -> Vec<ServedModel> {
-        let catalog = self.inner.view.catalog();
-        let served = |model: &crate::route::catalog::CatalogModel| ServedModel {
-            card: model.card.clone(),
-            workers: model.workers.len(),
-        };
-        catalog.models.values().map(served).collect()
+        self.catalog().models.iter().map(|(key, model)| model.summarize(key.version, |_| true)).collect()
     }
 
-    /// Whether some worker names this model, also one that cannot be asked now.
+    /// Returns this node's current view of the routable workers.
     #[must_use]
-    pub fn announces(&self, model: &ModelId) -> bool {
-        self.inner.view.catalog().announced.contains(model)
+    pub fn catalog(&self) -> Arc<Catalog> {
+        self.inner.view.catalog()
+    }
+
+    /// Returns whether a worker announces this model or recently did, even if none is routable now.
+    #[must_use]
+    pub fn is_known_model(&self, model: &ModelId) -> bool {
+        self.inner.view.is_known_model(model)
     }
 
     /// How a tenant's budget of so many tokens per minute stands, by what this client knows; `None` without a budget.

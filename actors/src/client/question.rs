@@ -3,18 +3,19 @@
 //! Called by the generate loop and by the request's way. A request that goes on elsewhere brings prompt and answer along, so
 //! the question counts both: their tokens are what the next worker computes, and their full blocks are what it may hold. Pure.
 
-use starling_engine::ModelCard;
+use starling_engine::{ModelCard, ModelVersion};
 use starling_kv::hash::{HashSeed, block_hash, block_hashes};
 
 use super::Call;
 use crate::{
-    generate::{GenerateSpec, RouteRequest},
+    generate::{GenerateSpec, RouteRequest, VersionedModel},
     route::wishes::Wishes,
 };
 
 /// How the blocks of one request are hashed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Hashing {
+    version: ModelVersion,
     seed: HashSeed,
     block_tokens: usize,
 }
@@ -22,7 +23,7 @@ pub(super) struct Hashing {
 impl Hashing {
     pub(super) fn of(spec: &GenerateSpec, card: &ModelCard) -> Self {
         let seed = spec.hash_seed(card.hash_seed);
-        Self { seed, block_tokens: (card.block_tokens as usize).max(1) }
+        Self { version: ModelVersion::of(card), seed, block_tokens: (card.block_tokens as usize).max(1) }
     }
 
     /// The question about a request that has not begun.
@@ -30,7 +31,7 @@ impl Hashing {
         let spec = &call.spec;
         RouteRequest {
             request: call.request,
-            model: spec.model.clone(),
+            model: VersionedModel { name: spec.model.clone(), version: self.version },
             hashes: block_hashes(self.seed, &spec.prompt, self.block_tokens),
             prompt_tokens: tokens(spec.prompt.len()),
             answer_tokens_max: spec.choices.saturating_mul(spec.stop.tokens_max),

@@ -124,6 +124,7 @@ pub(super) async fn route(inner: &Inner, ask: &RouteRequest, context: &Context, 
                 tries.note_shard(fault);
                 return None;
             }
+            Asked::PlaceLost | Asked::Nobody if inner.view.catalog().is_superseded(&ask.model) => break,
             // The shard is being restarted: whoever waited goes on to wait, instead of running to a full worker with all others.
             Asked::PlaceLost if lost < PLACES_LOST_MAX => tokio::time::sleep(PLACE_LOST_WAIT).await,
             Asked::Nobody if lost > 0 && lost < PLACES_LOST_MAX => tokio::time::sleep(PLACE_LOST_WAIT).await,
@@ -153,9 +154,9 @@ enum Asked {
 
 async fn ask_shards(inner: &Inner, ask: &RouteRequest, context: &Context) -> Asked {
     let catalog = inner.view.catalog();
-    let slot = slot_of(ask.session.as_deref(), ask.hashes.first().copied(), catalog.parts_of(&ask.model));
-    let mut shards = rank(&ask.model, slot, catalog.routers.clone());
-    shards.extend(rank(&ask.model, slot, catalog.routers_suspect.clone()));
+    let slot = slot_of(ask.session.as_deref(), ask.hashes.first().copied(), catalog.parts_of(&ask.model.name));
+    let mut shards = rank(&ask.model.name, slot, catalog.routers.clone());
+    shards.extend(rank(&ask.model.name, slot, catalog.routers_suspect.clone()));
     let last_word = |fault: &Fault| match fault.kind {
         FaultKind::Overloaded | FaultKind::DeadlineExceeded => true,
         kind => kind == FaultKind::Invalid && fault.param.as_deref() == Some(WISHES),

@@ -68,14 +68,17 @@ pub(super) async fn seen(mesh: &Mesh, routers: &[NodeId]) -> SeenBy {
 
 /// What is known of a model now; `None` of one that nobody serves.
 pub(super) fn raw(shared: &PlannerShared, catalog: &Catalog, model: &ModelId, seen: &SeenBy) -> Option<Raw> {
-    let served = catalog.models.get(model)?;
+    // The planner sizes the model as a whole, across versions.
+    let (_, largest) = catalog.versions(model).max_by_key(|(_, served)| served.workers.len())?;
+    let mut workers: Vec<&CatalogWorker> = catalog.versions(model).flat_map(|(_, served)| &served.workers).collect();
+    workers.sort_by_key(|worker| &worker.id);
     let routers = seen.iter().map(|(router, told)| (router.clone(), told.as_ref().map(|told| told.of(model))));
-    let lives = || served.workers.iter().map(|worker| (&worker.id, worker.incarnation));
+    let lives = || workers.iter().map(|worker| (&worker.id, worker.incarnation));
     let told = shared.shard.knowledge.survey(lives(), &[]);
     let snapshot = shared.view.mesh().snapshot();
     let worker = |(worker, told): (&CatalogWorker, _)| worker_seen(&snapshot, worker, told);
-    let workers = served.workers.iter().zip(told).map(worker).collect();
-    Some(Raw { routers: routers.collect(), workers, block_tokens: served.card.block_tokens })
+    let workers = workers.iter().copied().zip(told).map(worker).collect();
+    Some(Raw { routers: routers.collect(), workers, block_tokens: largest.card.block_tokens })
 }
 
 fn worker_seen(

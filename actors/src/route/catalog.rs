@@ -2,7 +2,7 @@
 //!
 //! Called by the client, the indexer and the router shard, so that what is listed, what is indexed and what is
 //! routed are one and the same. A worker counts when it is routable by the directory's one rule
-//! ([`NodeView::routable`]), its card is here, and the card agrees with its model's. Never: loads, which are not in the directory.
+//! ([`NodeView::routable`]) and its card is here. Workers are grouped by model version. Never: loads, which are not in the directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,18 +13,24 @@ use starling_cluster::{
     blobs::BlobDigest,
     discovery::{Instance, InstanceKind, Lifecycle, NodeState, NodeView, Routable, Snapshot},
 };
-use starling_engine::{Capabilities, EngineLimits, ModelCard};
+use starling_engine::{Capabilities, EngineLimits, ModelCard, ModelVersion};
 use starling_ids::{Incarnation, ModelId, NodeId, WorkerId};
 
 use super::{
     split::Role,
     spread::PARTS_MAX,
-    wishes::{ADAPTER, Labels},
+    wishes::{ADAPTER, Labels, Wishes},
 };
-use crate::names;
+use crate::{
+    generate::{ServedModel, VersionedModel},
+    names,
+};
 
 /// A worker's label, of the value `off`, that says that it tells nothing of its blocks.
 pub const SILENT: &str = "kv-events";
+
+/// The worker label that holds its [`ModelVersion`].
+pub const MODEL_VERSION: &str = "model-version";
 
 /// A router's label of this beginning, and a model's name after it, tells over how many slots that one's decisions should be
 /// spread.
@@ -55,10 +61,10 @@ impl CatalogWorker {
     }
 }
 
-/// A model and who serves it.
+/// A model version and its workers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogModel {
-    /// The card of the first worker; all others agree with it.
+    /// The card shared by all workers of this version.
     pub card: ModelCard,
     /// The blob with its tokenizer, as the first worker names it; all hold the same text under the card's digest.
     pub bundle: Option<BlobDigest>,
@@ -67,6 +73,18 @@ pub struct CatalogModel {
 }
 
 impl CatalogModel {
+    /// Summarizes the workers that satisfy `is_eligible`.
+    pub(crate) fn summarize(&self, version: ModelVersion, is_eligible: impl Fn(&CatalogWorker) -> bool) -> ServedModel {
+        let mut served = ServedModel { card: self.card.clone(), version, workers: 0, capacity: 0 };
+        for worker in self.workers.iter().filter(|worker| is_eligible(worker)) {
+            served.workers += 1;
+            if !worker.suspect && worker.role.decodes() {
+                served.capacity = served.capacity.saturating_add(worker.limits.sequences_max);
+            }
+        }
+        served
+    }
+
     /// LoRA adapters that some worker of it has.
     #[must_use]
     pub fn adapters(&self) -> BTreeSet<&str> {
@@ -78,8 +96,8 @@ impl CatalogModel {
 /// All that can be asked for now.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Catalog {
-    /// By name.
-    pub models: BTreeMap<ModelId, CatalogModel>,
+    /// Model versions with at least one routable worker.
+    pub models: BTreeMap<VersionedModel, CatalogModel>,
     /// Serving workers left out, each with a sentence why.
     pub refused: Vec<(WorkerId, String)>,
     /// Nodes with a live router shard.
@@ -150,6 +168,37 @@ impl Catalog {
         self.models.values().flat_map(|model| model.workers.iter().map(move |worker| (&model.card, worker)))
     }
 
+    /// Iterates over the routable versions of a model.
+    pub fn versions(&self, name: &ModelId) -> impl Iterator<Item = (ModelVersion, &CatalogModel)> + use<'_> {
+        let bound = |version| VersionedModel { name: name.clone(), version: ModelVersion(version) };
+        self.models.range(bound(0)..=bound(u64::MAX)).map(|(key, model)| (key.version, model))
+    }
+
+    /// Returns the versions of a model that have a worker satisfying `constraints`. If none has, returns all versions,
+    /// so that the router can report which constraint failed.
+    #[must_use]
+    pub fn eligible_versions(&self, name: &ModelId, constraints: &Wishes) -> Vec<ServedModel> {
+        let is_eligible = |worker: &CatalogWorker| constraints.allow(&worker.id, &worker.labels);
+        let mut versions: Vec<_> =
+            self.versions(name).map(|(version, model)| model.summarize(version, is_eligible)).collect();
+        if versions.iter().any(|served| served.workers > 0) {
+            versions.retain(|served| served.workers > 0);
+        }
+        versions
+    }
+
+    /// Returns whether any version of a model is routable.
+    #[must_use]
+    pub fn serves(&self, name: &ModelId) -> bool {
+        self.versions(name).next().is_some()
+    }
+
+    /// Returns whether this version has no routable worker while another version of the model does.
+    #[must_use]
+    pub fn is_superseded(&self, model: &VersionedModel) -> bool {
+        !self.models.contains_key(model) && self.serves(&model.name)
+    }
+
     /// Over how many slots a model's decisions are spread.
     #[must_use]
     pub fn parts_of(&self, model: &ModelId) -> u32 {
@@ -171,7 +220,7 @@ impl Catalog {
     /// Whether a model cannot be asked for now, but in a moment: a request for it should wait for that moment.
     #[must_use]
     pub fn may_come(&self, model: &ModelId) -> bool {
-        !self.models.contains_key(model) && (self.blank || self.awaited.contains(model))
+        !self.serves(model) && (self.blank || self.awaited.contains(model))
     }
 
     fn add_worker(
@@ -193,7 +242,8 @@ impl Catalog {
                 return;
             }
             Card::Unreadable => {
-                self.refused.push((id, "its card cannot be read; it runs another release".to_owned()));
+                self.refused
+                    .push((id, "unreadable model card; run the same Starling release on every node".to_owned()));
                 return;
             }
         };
@@ -206,19 +256,11 @@ impl Catalog {
             suspect: routable == Routable::LastResort,
             labels: Arc::new(labels(view, instance)),
         };
-        match self.models.get_mut(&capabilities.card.id) {
-            None => {
-                let (card, workers) = (capabilities.card.clone(), vec![worker]);
-                self.models.insert(card.id.clone(), CatalogModel { card, bundle: instance.bundle, workers });
-            }
-            Some(model) => match disagreement(&model.card, &capabilities.card) {
-                None => {
-                    model.bundle = model.bundle.or(instance.bundle);
-                    model.workers.push(worker);
-                }
-                Some(reason) => self.refused.push((worker.id, reason)),
-            },
-        }
+        let card = &capabilities.card;
+        let empty = || CatalogModel { card: card.clone(), bundle: None, workers: Vec::new() };
+        let model = self.models.entry(VersionedModel::of(card)).or_insert_with(empty);
+        model.bundle = model.bundle.or(instance.bundle);
+        model.workers.push(worker);
     }
 }
 
@@ -226,25 +268,6 @@ impl Catalog {
 fn labels(view: &NodeView, instance: &Instance) -> Labels {
     let own = instance.labels.iter().filter(|(key, _)| *key != "epoch");
     view.record.labels.iter().chain(own).map(|(key, value)| (key.clone(), value.clone())).collect()
-}
-
-/// Why two cards of one name cannot serve the same requests.
-fn disagreement(first: &ModelCard, other: &ModelCard) -> Option<String> {
-    let name = &first.id;
-    if first.block_tokens != other.block_tokens {
-        let (a, b) = (first.block_tokens, other.block_tokens);
-        return Some(format!(
-            "blocks of {b} tokens, while `{name}` is served with blocks of {a}: their hashes differ, so it gets no requests and no \
-             blocks; start its engine with blocks of {a} tokens, or serve it under another name"
-        ));
-    }
-    if first.bundle_digest != other.bundle_digest {
-        return Some(format!("another tokenizer than `{name}` is served with"));
-    }
-    if first.hash_seed != other.hash_seed {
-        return Some(format!("another hash seed than `{name}` is served with"));
-    }
-    None
 }
 
 #[cfg(test)]

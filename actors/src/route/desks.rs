@@ -1,10 +1,10 @@
-//! One desk a model, kept in step with the directory and with what the workers tell.
+//! One desk per model version, kept in step with the directory and with what the workers tell.
 //!
 //! Called by the router shard under its lock. Never: I/O, a clock. Bounds: one desk per model that has workers; one that
 //! lost its last worker keeps its receipts until the model is forgotten by the directory.
 
 use std::{
-    collections::{HashMap, HashSet},
+    collections::{HashMap, HashSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -20,7 +20,10 @@ use super::{
     rebalance::Shift,
     receipt::Receipt,
 };
-use crate::report::LoadReport;
+use crate::{generate::VersionedModel, report::LoadReport};
+
+/// Versions without workers whose state is kept, for `starling why` and for requests that are still draining.
+const MAX_RETIRED_VERSIONS: usize = 64;
 
 /// See the module.
 #[derive(Debug)]
@@ -28,10 +31,12 @@ pub struct Desks {
     policy: PolicyConfig,
     seed: u64,
     rooms: Option<Rooms>,
-    desks: HashMap<ModelId, Desk>,
-    model_of: HashMap<WorkerId, ModelId>,
+    desks: HashMap<VersionedModel, Desk>,
+    model_of: HashMap<WorkerId, VersionedModel>,
     suspects: HashSet<WorkerId>,
     read: Option<Arc<Catalog>>,
+    /// Versions without workers, oldest first.
+    retired: VecDeque<VersionedModel>,
 }
 
 impl Desks {
@@ -42,7 +47,7 @@ impl Desks {
     pub fn new(policy: PolicyConfig, seed: u64) -> Result<Self, PolicyError> {
         policy.build()?;
         let (desks, model_of, suspects) = (HashMap::new(), HashMap::new(), HashSet::new());
-        Ok(Self { policy, seed, rooms: None, desks, model_of, suspects, read: None })
+        Ok(Self { policy, seed, rooms: None, desks, model_of, suspects, read: None, retired: VecDeque::new() })
     }
 
     /// Desks made from now on decide nothing while every worker of theirs is taken by these bounds.
@@ -53,13 +58,13 @@ impl Desks {
     }
 
     /// The desk of a model.
-    pub fn desk(&mut self, model: &ModelId) -> Option<&mut Desk> {
+    pub fn desk(&mut self, model: &VersionedModel) -> Option<&mut Desk> {
         self.desks.get_mut(model)
     }
 
     /// Running requests that should go on at another worker now: one of each model at most.
-    pub fn rebalance(&mut self, now: Duration) -> Vec<(ModelId, Ticket, Shift)> {
-        let one = |(model, desk): (&ModelId, &mut Desk)| {
+    pub fn rebalance(&mut self, now: Duration) -> Vec<(VersionedModel, Ticket, Shift)> {
+        let one = |(model, desk): (&VersionedModel, &mut Desk)| {
             desk.rebalance(now).map(|(ticket, shift)| (model.clone(), ticket, shift))
         };
         self.desks.iter_mut().filter_map(one).collect()
@@ -86,7 +91,9 @@ impl Desks {
     /// The newest `count` decisions of all models, newest first, each with its chosen candidate alone.
     #[must_use]
     pub fn newest(&self, count: usize) -> Vec<(ModelId, Receipt)> {
-        let of = |(model, desk): (&ModelId, &Desk)| desk.newest().take(count).map(|one| (model.clone(), one)).collect();
+        let of = |(model, desk): (&VersionedModel, &Desk)| {
+            desk.newest().take(count).map(|one| (model.name.clone(), one)).collect()
+        };
         let mut all: Vec<(ModelId, Receipt)> = self.desks.iter().flat_map::<Vec<_>, _>(of).collect();
         all.sort_by_key(|(_, receipt)| std::cmp::Reverse(receipt.at));
         all.truncate(count);
@@ -156,7 +163,7 @@ impl Desks {
 
     /// Takes out who is not in the directory any more, or serves another model.
     fn dismiss(&mut self, catalog: &Catalog) {
-        let serves: HashMap<&WorkerId, &ModelId> = catalog
+        let serves: HashMap<&WorkerId, &VersionedModel> = catalog
             .models
             .iter()
             .flat_map(|(model, served)| served.workers.iter().map(move |w| (&w.id, model)))
@@ -169,7 +176,20 @@ impl Desks {
             }
             stays
         });
-        self.desks.retain(|model, _| catalog.announced.contains(model) || catalog.models.contains_key(model));
+        self.desks.retain(|model, _| catalog.announced.contains(&model.name) || catalog.models.contains_key(model));
+        self.evict_retired_versions(catalog);
+    }
+
+    fn evict_retired_versions(&mut self, catalog: &Catalog) {
+        self.retired.retain(|model| self.desks.contains_key(model) && !catalog.models.contains_key(model));
+        for model in self.desks.keys() {
+            if !catalog.models.contains_key(model) && !self.retired.contains(model) {
+                self.retired.push_back(model.clone());
+            }
+        }
+        for model in self.retired.drain(..self.retired.len().saturating_sub(MAX_RETIRED_VERSIONS)) {
+            self.desks.remove(&model);
+        }
     }
 }
 

@@ -110,6 +110,8 @@ pub struct Fleet {
     rooms: Option<(Rooms, u32)>,
     /// When the last of those that cool may be chosen again.
     cooled: Duration,
+    /// The smallest KV pool of any current or past worker, in blocks.
+    pub(super) min_kv_blocks: Option<u32>,
     /// Workers with a role of their own.
     specialists: usize,
     /// Workers whose blocks can be reached by others.
@@ -340,6 +342,7 @@ impl Fleet {
         self.specialists += usize::from(places.role != Role::Both);
         self.specialists -= usize::from(self.places[slot].role != Role::Both);
         self.places[slot] = places;
+        self.min_kv_blocks = Some(self.min_kv_blocks.unwrap_or(u32::MAX).min(places.blocks));
         self.refresh(slot);
         slot
     }

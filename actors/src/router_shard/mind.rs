@@ -15,7 +15,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::{Reserved, ShardRules};
 use crate::{
-    generate::{RouteRequest, TENANT, WISHES},
+    generate::{RouteRequest, TENANT, VersionedModel, WISHES},
     indexer::knowledge::Knowledge,
     plan::{Seen, SeenAll},
     route::{
@@ -40,7 +40,7 @@ const SWEEP: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Letter {
     pub(super) to: oneshot::Sender<Verdict>,
-    pub(super) model: ModelId,
+    pub(super) model: VersionedModel,
     pub(super) verdict: Result<Grant, Fault>,
 }
 
@@ -128,14 +128,14 @@ pub(super) enum Answer {
 #[derive(Debug)]
 pub(crate) struct Mind {
     pub(super) desks: Desks,
-    queues: HashMap<ModelId, Queue<Asked>>,
+    queues: HashMap<VersionedModel, Queue<Asked>>,
     config: QueueConfig,
     knowledge: Arc<Knowledge>,
     swept: Duration,
     rule: SpreadRule,
     spreads: HashMap<ModelId, Spread>,
     /// How the reservations are told to leave their worker.
-    leave: HashMap<(ModelId, Ticket), Arc<Notify>>,
+    leave: HashMap<(VersionedModel, Ticket), Arc<Notify>>,
     /// What came and went, for whoever plans.
     seen: HashMap<ModelId, Seen>,
     life: u64,
@@ -178,7 +178,7 @@ impl Mind {
     }
 
     /// Whether to leave its worker is told to this reservation by what is returned, until it is released.
-    pub(super) fn listens(&mut self, model: &ModelId, ticket: Ticket) -> Arc<Notify> {
+    pub(super) fn listens(&mut self, model: &VersionedModel, ticket: Ticket) -> Arc<Notify> {
         self.leave.entry((model.clone(), ticket)).or_default().clone()
     }
 
@@ -209,7 +209,10 @@ impl Mind {
 
     /// What came and went since this life began, and what waits.
     pub(super) fn seen(&self) -> SeenAll {
-        let waiting = |model: &ModelId| u32::try_from(self.queues.get(model).map_or(0, Queue::len)).unwrap_or(u32::MAX);
+        let waiting = |model: &ModelId| {
+            let queues = self.queues.iter().filter(|(versioned, _)| versioned.name == *model);
+            u32::try_from(queues.map(|(_, queue)| queue.len()).sum::<usize>()).unwrap_or(u32::MAX)
+        };
         let of = |(model, seen): (&ModelId, &Seen)| (model.clone(), Seen { waiting: waiting(model), ..seen.clone() });
         SeenAll { life: self.life, models: self.seen.iter().map(of).collect() }
     }
@@ -256,12 +259,12 @@ impl Mind {
     ) -> (Answer, Vec<Letter>) {
         let request = &question.request;
         let model = request.model.clone();
-        match self.spreads.get_mut(&model) {
+        match self.spreads.get_mut(&model.name) {
             Some(spread) => spread.decided(),
-            None => self.spreads.entry(model.clone()).or_default().decided(),
+            None => self.spreads.entry(model.name.clone()).or_default().decided(),
         }
         let Some(desk) = self.desks.desk(&model) else { return (Answer::Refused(unserved(&model)), Vec::new()) };
-        let seen = self.seen.entry(model.clone()).or_default();
+        let seen = self.seen.entry(model.name.clone()).or_default();
         if !request.begun && request.exclude.is_empty() && request.leaves.is_none() {
             seen.arrived(request.prompt_tokens);
         }
@@ -299,7 +302,7 @@ impl Mind {
     }
 
     /// Gives a reservation back and hands what is free to whoever is next.
-    pub(super) fn release(&mut self, model: &ModelId, ticket: Ticket) -> Vec<Letter> {
+    pub(super) fn release(&mut self, model: &VersionedModel, ticket: Ticket) -> Vec<Letter> {
         let now = self.now();
         self.leave.remove(&(model.clone(), ticket));
         if let Some(desk) = self.desks.desk(model) {
@@ -310,7 +313,7 @@ impl Mind {
     }
 
     /// Somebody waits no longer.
-    pub(super) fn leave(&mut self, model: &ModelId, place: Place) {
+    pub(super) fn leave(&mut self, model: &VersionedModel, place: Place) {
         let now = self.now();
         if let Some(queue) = self.queues.get_mut(model) {
             // Not there any more when its turn has come.
@@ -327,7 +330,8 @@ impl Mind {
             for (entry, refusal) in queue.expire(now) {
                 letters.push(Letter { to: entry.payload.to, model: model.clone(), verdict: Err(fault(refusal)) });
             }
-            if self.desks.desk(model).is_some() {
+            // Requests queued for a superseded version are rejected, so that the gateway can try another version.
+            if self.desks.desk(model).is_some() && !catalog.is_superseded(model) {
                 continue;
             }
             while let Some(entry) = queue.next(now).and_then(|place| queue.take(place, now)) {
@@ -344,11 +348,11 @@ impl Mind {
     }
 
     /// Hands room to those whose turn it is, until there is none.
-    fn hand_out(&mut self, model: &ModelId, now: Duration) -> Vec<Letter> {
+    fn hand_out(&mut self, model: &VersionedModel, now: Duration) -> Vec<Letter> {
         let Some(queue) = self.queues.get_mut(model).filter(|queue| !queue.is_empty()) else { return Vec::new() };
         let Some(desk) = self.desks.desk(model) else { return Vec::new() };
         let gone = turns::hand_out(queue, desk, &*self.knowledge, now);
-        let seen = self.seen.entry(model.clone()).or_default();
+        let seen = self.seen.entry(model.name.clone()).or_default();
         let letter = |(entry, decision): (Entry<Asked>, Decision)| {
             let waited = now.saturating_sub(entry.since).as_secs_f64();
             metrics::histogram!(Metric::RouterQueueWait.name()).record(waited);
@@ -373,7 +377,7 @@ fn refused(request: &RouteRequest, nobody: bool) -> Fault {
     match request.wishes.limits().filter(|_| nobody && request.failed.is_empty()) {
         Some(limits) => Fault {
             param: Some(WISHES.to_owned()),
-            ..Fault::new(FaultKind::Invalid, format!("no worker of `{}` that {limits} is here", request.model))
+            ..Fault::new(FaultKind::Invalid, format!("no worker of `{}` that {limits} is here", request.model.name))
         },
         None => Fault::new(FaultKind::Overloaded, "every worker refused this request").retry_after_ms(1_000),
     }
@@ -410,6 +414,6 @@ fn fault(refusal: Refusal) -> Fault {
     }
 }
 
-pub(super) fn unserved(model: &ModelId) -> Fault {
+pub(super) fn unserved(model: &VersionedModel) -> Fault {
     Fault::new(FaultKind::NotFound, format!("no worker serves `{model}` now"))
 }

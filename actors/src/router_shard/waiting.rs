@@ -14,7 +14,7 @@ use starling_cluster::{
     stream::{Context, Fault, StreamRx, StreamTx},
     supervise::StateLock,
 };
-use starling_ids::{Metric, ModelId};
+use starling_ids::Metric;
 use tokio::{
     sync::{Notify, oneshot},
     time::{MissedTickBehavior, interval},
@@ -25,7 +25,7 @@ use super::{
     mind::{Mind, Verdict},
     post, restarting,
 };
-use crate::{route::queue::Place, view::View};
+use crate::{generate::VersionedModel, route::queue::Place, view::View};
 
 /// How often those that wait are looked after.
 const LOOK: Duration = Duration::from_millis(10);
@@ -42,7 +42,7 @@ pub(super) struct Waiting {
 impl Waiting {
     pub(super) fn new(
         mind: &Arc<StateLock<Mind>>,
-        model: ModelId,
+        model: VersionedModel,
         place: Place,
         turn: oneshot::Receiver<Verdict>,
     ) -> Self {
@@ -62,7 +62,7 @@ impl Waiting {
 
 struct PlaceGuard {
     mind: Arc<StateLock<Mind>>,
-    model: ModelId,
+    model: VersionedModel,
     place: Place,
 }
 

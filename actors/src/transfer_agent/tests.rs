@@ -29,6 +29,7 @@ fn simulated() -> Arc<dyn LoadedModel> {
         batch_tokens_max: 256,
         kernel: KernelChoice::Auto,
         activations: starling_engine::Activations::default(),
+        identity: Default::default(),
     };
     Arc::new(SimulatedModel::load(&options).expect("a model"))
 }

@@ -142,6 +142,7 @@ fn simulated() -> Arc<dyn LoadedModel> {
         batch_tokens_max: 512,
         kernel: KernelChoice::Auto,
         activations: Activations::default(),
+        identity: Default::default(),
     };
     Arc::new(SimulatedModel::load(&options).expect("a model"))
 }

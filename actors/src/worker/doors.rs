@@ -217,9 +217,9 @@ fn check(shared: &WorkerShared, request: &WorkerRequest) -> Result<Arc<Port>, Fa
         ));
     }
     let spec = &request.spec;
-    if spec.model != shared.model.card().id {
-        let served = &shared.model.card().id;
-        return Err(Fault::new(FaultKind::NotFound, format!("`{}` is not served here, `{served}` is", spec.model)));
+    if !shared.serves(spec) {
+        let message = format!("worker {} does not serve the requested version of `{}`", shared.id, spec.model);
+        return Err(Fault::new(FaultKind::NotFound, message));
     }
     if let Some(adapter) = spec.adapter.as_ref().filter(|name| !shared.adapters.contains(name)) {
         return Err(Fault::new(FaultKind::NotFound, format!("worker {} has no adapter `{adapter}`", shared.id)));

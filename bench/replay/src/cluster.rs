@@ -392,6 +392,7 @@ fn options(setup: &Setup) -> ModelOptions {
         batch_tokens_max: setup.step_tokens,
         kernel: starling_engine::KernelChoice::Auto,
         activations: starling_engine::Activations::default(),
+        identity: Default::default(),
     }
 }
 

@@ -69,6 +69,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         batch_tokens_max: 512,
         kernel: KernelChoice::Auto,
         activations: activations(&arguments)?,
+        identity: Default::default(),
     };
     let model = EmbeddedModel::load(&options, &mut |_| {})?;
     let mut engine = model.engine();

@@ -138,6 +138,7 @@ fn options(arguments: &[String]) -> Result<ModelOptions, String> {
         batch_tokens_max: 512,
         kernel,
         activations: activations(arguments)?,
+        identity: Default::default(),
     })
 }
 

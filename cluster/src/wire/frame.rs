@@ -8,7 +8,7 @@ use super::limits;
 use crate::stream::{Context, Fault};
 
 /// The protocol versions this software speaks, lowest and highest.
-pub const PROTOCOL: (u16, u16) = (2, 2);
+pub const PROTOCOL: (u16, u16) = (3, 3);
 
 /// One stream on one link. Odd ids are opened by the side that dialled, even ones by the other; never reused.
 pub type StreamId = u32;

@@ -115,9 +115,9 @@ function workers(list, kv) {
     const below = tiers.filter((cache) => cache.tier !== "device").map((cache) => cache.tier + " " + cache.blocks + "/" + cache.blocks_max + (cache.faults ? ", " + cache.faults + " faults" : ""));
     const used = device && device.blocks_max ? device.blocks / device.blocks_max : undefined;
     const hit = device && device.asked ? percent(device.hits / device.asked) : null;
-    return row(name, one.model, state(one.lifecycle), state(one.routable), one.capacity, used === undefined ? null : { share: used, text: device.blocks + " of " + device.blocks_max }, hit, below.join("; "), pairs(one.labels));
+    return row(name, one.model, one.version, state(one.lifecycle), state(one.routable), one.capacity, used === undefined ? null : { share: used, text: device.blocks + " of " + device.blocks_max }, hit, below.join("; "), pairs(one.labels));
   });
-  const columns = ["worker", "model", "life", "routable", "requests at once", "KV blocks", "prompt tokens from cache", "tiers below", "labels"];
+  const columns = ["worker", "model", "version", "life", "routable", "requests at once", "KV blocks", "prompt tokens from cache", "tiers below", "labels"];
   show("workers", ...missing(kv.missing), table(columns, rows, "no worker yet: starling join ADDRESS --role worker"));
 }
 

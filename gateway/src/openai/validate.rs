@@ -1,7 +1,7 @@
 //! What a request may say, what a field's fault is called, and the limits, once.
 
 use starling_actors::{
-    engine::{ModelCard, SamplingParams, StopParams},
+    engine::{ModelCard, ModelVersion, SamplingParams, StopParams},
     generate::{GenerateError, GenerateSpec},
 };
 use starling_ids::TokenId;
@@ -204,6 +204,7 @@ pub fn spec(
         so_far: Vec::new(),
         adapter: None,
         model: card.id.clone(),
+        version: Some(ModelVersion::of(card)),
         prompt,
         choices: params.choices,
         sampling: SamplingParams {

@@ -49,6 +49,7 @@ fn engine(backend: Dense) -> CoreEngine<Dense> {
     let card = ModelCard {
         id: ModelId::new("m").expect("name"),
         architecture: "test".into(),
+        checkpoint: String::new(),
         context_length: 100,
         vocab_size: VOCAB as u32,
         block_tokens: 4,

@@ -25,14 +25,12 @@ use std::{
     fs::File,
     path::{Path, PathBuf},
     sync::Arc,
+    time::SystemTime,
 };
 
 use memmap2::Mmap;
 use starling_ids::{ModelId, TokenId};
-use starling_kv::{
-    hash::{HashSeed, SeedParts},
-    layout::KvLayout,
-};
+use starling_kv::layout::KvLayout;
 use twox_hash::XxHash3_64;
 
 pub use self::kernels::speed::{Gain as KernelGain, gains as kernel_gains};
@@ -52,11 +50,14 @@ use crate::{
     core::CoreEngine,
     guide::{Guide, Guides},
     hub,
+    identity::{Checkpoint, KvIdentity},
     loader::{LoadError, LoadedModel, ModelOptions, Progress},
 };
 
 /// Fewer blocks hold no conversation.
 const KV_BLOCKS_MIN: usize = 16;
+/// Increment when load-time quantization or the kernels change their results, to invalidate KV blocks on disk.
+const NUMERICS_VERSION: u32 = 1;
 
 /// A file or folder, opened and understood, weights still inside.
 struct Opened {
@@ -168,20 +169,32 @@ impl EmbeddedModel {
         let missing = || LoadError::Options("the embedded engine needs a model file".to_owned());
         let path: PathBuf = options.path.clone().ok_or_else(missing)?;
         progress(Progress { stage: "reading", share: 0.0 });
+        let files = Checkpoint::list(&path)?;
         let opened = open(&path)?;
+        let mut on_hashed = |share| progress(Progress { stage: "hashing", share });
+        let checkpoint = files.digest(options.identity.digest_cache.as_deref(), SystemTime::now(), &mut on_hashed)?;
         let kernels = Kernels::choose(options.kernel).map_err(LoadError::Options)?;
         let pool = Pool::new(options.threads);
         let mut heard = |share| progress(Progress { stage: "repacking", share });
         let weights = weights::load(&*opened.tensors, &opened.config, &pool.turn(), &mut heard)
             .map_err(|reason| LoadError::Malformed { path: path.clone(), reason })?;
+        files.ensure_unchanged()?;
         let id = options.served_name.clone().map_or_else(|| suggested_name(&path), Ok)?;
         let bundle_digest = opened.bundle.digest();
-        let seed = SeedParts { model: id.as_str(), tokenizer_digest: &bundle_digest, ..SeedParts::default() };
+        let numerics = format!("embedded {NUMERICS_VERSION} {:?}", options.activations);
+        let identity = KvIdentity {
+            model: &id,
+            checkpoint: &checkpoint,
+            numerics: &numerics,
+            bundle_digest: &bundle_digest,
+            revision: options.identity.revision.as_deref(),
+        };
         let narrow = |value: usize| u32::try_from(value).unwrap_or(u32::MAX);
         let card = ModelCard {
-            hash_seed: HashSeed::new(seed),
+            hash_seed: identity.hash_seed(),
             id,
             architecture: "llama".to_owned(),
+            checkpoint,
             context_length: narrow(opened.config.context),
             vocab_size: narrow(opened.config.vocab),
             block_tokens: narrow(BLOCK_TOKENS),
@@ -223,7 +236,7 @@ impl EmbeddedModel {
         Ok((CpuBackend::new(Arc::clone(&self.model), blocks)?, blocks as u32))
     }
 
-    /// Names all that a block's bytes depend on, except the weights, which the model's name stands for.
+    /// Digest of the block layout and precision. The weights are covered by the block hashes.
     fn layout_digest(&self) -> u64 {
         self.digest("layer, head, keys [dim][16], values [16][dim]; ")
     }

@@ -19,6 +19,7 @@ fn capabilities(limits: EngineLimits) -> Capabilities {
     let card = ModelCard {
         id: starling_ids::ModelId::new("m").expect("name"),
         architecture: "simulated".into(),
+        checkpoint: String::new(),
         context_length: 64,
         vocab_size: VOCAB,
         block_tokens: BLOCK as u32,

@@ -16,6 +16,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::{
     BLOCK_TOKENS, Dialect, ServerOptions,
+    checkpoint::CheckpointSource,
     dialect::{self, Chunk, Setting},
     flight::Flight,
     gauges::ServerLoad,
@@ -48,6 +49,8 @@ pub(super) struct SidecarEngine {
     /// Why the server cannot be asked; `None` while it can.
     away: Option<String>,
     facts: Facts,
+    /// Context length from the model configuration. The server may be started with a shorter one.
+    model_context: u32,
     server: ServerLoad,
     inventory: Inventory,
     /// By priority and arrival.
@@ -71,6 +74,7 @@ impl SidecarEngine {
         server: Arc<Server>,
         words: Arc<Words>,
         options: &ServerOptions,
+        checkpoint: CheckpointSource,
     ) -> Self {
         let card = &capabilities.card;
         let shared = Shared {
@@ -79,6 +83,7 @@ impl SidecarEngine {
             words: words.clone(),
             naming: (card.hash_seed, BLOCK_TOKENS as usize),
             options: options.clone(),
+            checkpoint,
             doubt: Notify::new(),
         };
         Self {
@@ -87,6 +92,7 @@ impl SidecarEngine {
             io: Io::start(shared).map_err(|error| format!("the thread for its sockets did not start: {error}")),
             away: Some(format!("{} has not been asked yet", options.url)),
             facts: Facts::default(),
+            model_context: card.context_length,
             server: ServerLoad::default(),
             inventory: Inventory::default(),
             waiting: BTreeMap::new(),
@@ -103,8 +109,7 @@ impl SidecarEngine {
 
     /// Longest prompt plus answer.
     fn context(&self) -> usize {
-        let own = self.capabilities.card.context_length;
-        self.facts.context.map_or(own, |theirs| theirs.min(own)) as usize
+        self.capabilities.card.context_length as usize
     }
 
     /// Takes a piece of news.
@@ -128,6 +133,9 @@ impl SidecarEngine {
                 }
             }
             News::Up(facts) => {
+                let card = &mut self.capabilities.card;
+                card.context_length = facts.context.unwrap_or(u32::MAX).min(self.model_context);
+                card.checkpoint.clone_from(&facts.checkpoint);
                 self.facts = facts;
                 self.away = None;
                 if self.watchdog.stall_reason().is_some() {

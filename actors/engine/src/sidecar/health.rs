@@ -99,13 +99,26 @@ async fn introduce(shared: &Shared) -> Result<Facts, String> {
             let list = models["data"].as_array().map(Vec::as_slice).unwrap_or_default();
             // Adapters are listed behind the model whose children they are.
             let own = list.iter().find(|model| model["parent"].is_null()).ok_or("/v1/models lists no model")?;
-            Facts { model: own["id"].as_str().map(str::to_owned), context: number(&own["max_model_len"]) }
+            Facts {
+                model: own["id"].as_str().map(str::to_owned),
+                context: number(&own["max_model_len"]),
+                checkpoint: identify_checkpoint(shared, &own["root"]).await?,
+            }
         }
         Dialect::LlamaCpp => {
             let props = ask(shared, "/props").await.unwrap_or_default();
-            Facts { model: None, context: number(&props["default_generation_settings"]["n_ctx"]) }
+            Facts {
+                model: None,
+                context: number(&props["default_generation_settings"]["n_ctx"]),
+                checkpoint: identify_checkpoint(shared, &props["model_path"]).await?,
+            }
         }
-        Dialect::Sglang => Facts::default(),
+        Dialect::Sglang => {
+            let info = ask(shared, "/get_model_info").await.unwrap_or_default();
+            let models = ask(shared, "/v1/models").await.unwrap_or_default();
+            let checkpoint = identify_checkpoint(shared, &info["model_path"]).await?;
+            Facts { model: None, context: number(&models["data"][0]["max_model_len"]), checkpoint }
+        }
     };
     match their_tokens(shared, facts.model.as_deref()).await {
         Some(theirs) if theirs != shared.words.tokens(PROBE)? => {
@@ -113,6 +126,14 @@ async fn introduce(shared: &Shared) -> Result<Facts, String> {
         }
         _ => Ok(facts),
     }
+}
+
+async fn identify_checkpoint(shared: &Shared, engine_path: &Value) -> Result<String, String> {
+    let source = shared.checkpoint.clone();
+    let engine_path = engine_path.as_str().map(str::to_owned);
+    let hashing = tokio::task::spawn_blocking(move || source.identify(engine_path.as_deref(), &mut |_| {}));
+    let result = hashing.await.map_err(|error| error.to_string())?;
+    result.map_err(|error| format!("failed to identify the weights of --model: {error}"))
 }
 
 async fn ask(shared: &Shared, path: &str) -> Option<Value> {

@@ -19,6 +19,7 @@ use tokio::{
 
 use super::{
     Dialect, ServerOptions, call,
+    checkpoint::CheckpointSource,
     dialect::{Call, Chunk, Reader},
     events,
     gauges::ServerLoad,
@@ -40,6 +41,8 @@ pub(super) struct Facts {
     pub(super) model: Option<String>,
     /// Longest prompt plus answer, tokens.
     pub(super) context: Option<u32>,
+    /// See [`crate::ModelCard::checkpoint`].
+    pub(super) checkpoint: String,
 }
 
 /// What happened.
@@ -73,6 +76,7 @@ pub(super) struct Shared {
     /// The model's own seed and tokens a block.
     pub(super) naming: (HashSeed, usize),
     pub(super) options: ServerOptions,
+    pub(super) checkpoint: CheckpointSource,
     /// A call failed: is the server still there?
     pub(super) doubt: Notify,
 }

@@ -9,6 +9,7 @@
 //! worker says that it is away, and its blocks are forgotten.
 
 mod call;
+mod checkpoint;
 mod dialect;
 mod engine;
 mod events;
@@ -27,14 +28,13 @@ mod zmtp;
 
 use std::{fmt, path::PathBuf, str::FromStr, sync::Arc};
 
-use starling_kv::hash::{HashSeed, SeedParts};
-
-use self::{engine::SidecarEngine, http::Server, words::Words};
+use self::{checkpoint::CheckpointSource, engine::SidecarEngine, http::Server, words::Words};
 use crate::{
     bundle::TokenizerBundle,
     contract::{Capabilities, Engine, EngineLimits, ModelCard},
     embedded,
-    loader::{LoadError, LoadedModel, ModelOptions},
+    identity::KvIdentity,
+    loader::{LoadError, LoadedModel, ModelOptions, Progress},
     stall::StallConfig,
 };
 
@@ -134,6 +134,7 @@ pub struct SidecarModel {
     server: Arc<Server>,
     words: Arc<Words>,
     options: ServerOptions,
+    source: CheckpointSource,
 }
 
 impl fmt::Debug for SidecarModel {
@@ -149,7 +150,11 @@ impl SidecarModel {
     /// # Errors
     /// Those of reading the files; [`LoadError::Options`] without a path, for a key file that cannot be used, or for a
     /// tokenizer that a server of text alone does not do for.
-    pub fn load(options: &ModelOptions, server: &ServerOptions) -> Result<Self, LoadError> {
+    pub fn load(
+        options: &ModelOptions,
+        server: &ServerOptions,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Self, LoadError> {
         let wanted = || format!("an engine of kind {} needs the model's tokenizer: give --model PATH", server.dialect);
         let path = options.path.as_ref().ok_or_else(|| LoadError::Options(wanted()))?;
         let voice = embedded::voice_from(path)?;
@@ -164,14 +169,31 @@ impl SidecarModel {
         }
         let key = server.key_file.as_deref().map(http::read_key).transpose().map_err(LoadError::Options)?;
         let bundle_digest = voice.bundle.digest();
-        let seed = SeedParts { model: id.as_str(), tokenizer_digest: &bundle_digest, ..SeedParts::default() };
+        let source = CheckpointSource { path: path.clone(), digest_cache: options.identity.digest_cache.clone() };
+        let checkpoint = source.identify(None, &mut |share| progress(Progress { stage: "hashing", share }))?;
+        if options.identity.revision.is_none() && !source.identifies_weights()? {
+            tracing::warn!(
+                path = %path.display(),
+                "--model has no weight files, so weight changes cannot be detected; set --label revision=NAME"
+            );
+        }
+        // The checkpoint can change at run time, so it is part of the model version but not of the fixed seed. This
+        // is safe because an external engine's block hashes are only routing hints: its blocks never leave it.
+        let identity = KvIdentity {
+            model: &id,
+            checkpoint: "",
+            numerics: server.dialect.label(),
+            bundle_digest: &bundle_digest,
+            revision: options.identity.revision.as_deref(),
+        };
         // Until the server says how many it has: enough for all sequences at their longest.
         let blocks = voice.context_length.div_ceil(BLOCK_TOKENS).saturating_mul(options.sequences_max);
         Ok(Self {
             card: ModelCard {
-                hash_seed: HashSeed::new(seed),
+                hash_seed: identity.hash_seed(),
                 id,
                 architecture: server.dialect.label().to_owned(),
+                checkpoint,
                 context_length: voice.context_length,
                 vocab_size: voice.vocab_size,
                 block_tokens: BLOCK_TOKENS,
@@ -188,6 +210,7 @@ impl SidecarModel {
             server: Arc::new(Server::new(server.url.0.clone(), key)),
             words: Arc::new(words),
             options: server.clone(),
+            source,
         })
     }
 }
@@ -204,6 +227,12 @@ impl LoadedModel for SidecarModel {
     fn engine(&self) -> Box<dyn Engine> {
         // No layout: its blocks are not for anybody else.
         let capabilities = Capabilities { card: self.card.clone(), layout_digest: 0, limits: self.limits.clone() };
-        Box::new(SidecarEngine::start(capabilities, self.server.clone(), self.words.clone(), &self.options))
+        Box::new(SidecarEngine::start(
+            capabilities,
+            self.server.clone(),
+            self.words.clone(),
+            &self.options,
+            self.source.clone(),
+        ))
     }
 }

@@ -47,6 +47,7 @@ fn options(kind: EngineKind, path: Option<PathBuf>) -> ModelOptions {
         batch_tokens_max: 64,
         kernel: KernelChoice::Auto,
         activations: Activations::default(),
+        identity: Default::default(),
     }
 }
 
@@ -107,7 +108,7 @@ impl Rig {
             stall: crate::stall::StallConfig::default(),
         };
         let options = options(EngineKind::Sidecar(dialect), Some(folder.path().to_owned()));
-        let model = SidecarModel::load(&options, &server).expect("a model");
+        let model = SidecarModel::load(&options, &server, &mut |_| {}).expect("a model");
         let mut engine = model.engine();
         let (ring, woken) = sync_channel(1);
         // A full channel wakes as well.

@@ -15,10 +15,7 @@ mod timing;
 use std::sync::Arc;
 
 use starling_ids::{ModelId, TokenId};
-use starling_kv::{
-    hash::{HashSeed, SeedParts},
-    layout::{KvDtype, KvLayout, KvOrder},
-};
+use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
 
 pub use backend::SimBackend;
 pub use timing::{Curve, Polynomial, Terms, Timing, TimingError};
@@ -28,6 +25,7 @@ use crate::{
     contract::{Capabilities, Engine, EngineLimits, ModelCard, SubmitError},
     core::CoreEngine,
     guide::{Guide, Guides},
+    identity::KvIdentity,
     loader::{LoadError, LoadedModel, ModelOptions},
 };
 use text::Language;
@@ -82,12 +80,19 @@ impl SimulatedModel {
         let named = |error: starling_ids::NameError| LoadError::Options(error.to_string());
         let id = options.served_name.clone().map_or_else(|| ModelId::new("simulated").map_err(named), Ok)?;
         let bundle_digest = voice.bundle.digest();
-        let seed = SeedParts { model: id.as_str(), tokenizer_digest: &bundle_digest, ..SeedParts::default() };
+        let identity = KvIdentity {
+            model: &id,
+            checkpoint: "",
+            numerics: "simulated",
+            bundle_digest: &bundle_digest,
+            revision: options.identity.revision.as_deref(),
+        };
         let blocks = (options.kv_bytes / (TOKEN_BYTES * BLOCK_TOKENS as usize)).max(BLOCKS_MIN);
         let card = ModelCard {
-            hash_seed: HashSeed::new(seed),
+            hash_seed: identity.hash_seed(),
             id,
             architecture: "simulated".to_owned(),
+            checkpoint: String::new(),
             context_length: voice.context_length,
             vocab_size: voice.vocab_size,
             block_tokens: BLOCK_TOKENS,

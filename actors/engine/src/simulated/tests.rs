@@ -22,6 +22,7 @@ pub(crate) fn options() -> ModelOptions {
         batch_tokens_max: 64,
         kernel: crate::loader::KernelChoice::Auto,
         activations: crate::loader::Activations::default(),
+        identity: Default::default(),
     }
 }
 

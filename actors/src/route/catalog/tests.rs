@@ -10,6 +10,7 @@ fn capabilities(model: &str, block_tokens: u32) -> Capabilities {
         card: ModelCard {
             id: ModelId::new(model).expect("name"),
             architecture: "test".to_owned(),
+            checkpoint: String::new(),
             context_length: 1_024,
             vocab_size: 256,
             block_tokens,
@@ -67,23 +68,39 @@ fn lif_04_a_model_is_listed_only_when_a_worker_of_it_can_be_asked() {
     assert!(read(vec![unreachable], &[&caps]).models.is_empty());
     let serving = node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &caps)]);
     let catalog = read(vec![serving], &[&caps]);
-    let model = &catalog.models[&caps.card.id];
+    let model = &catalog.models[&VersionedModel::of(&caps.card)];
     assert_eq!(model.workers[0].id.to_string(), "a/0");
     assert_eq!(model.workers[0].incarnation, Incarnation(3));
 }
 
 #[test]
-fn idx_09_a_worker_with_another_block_size_is_left_out_with_a_reason() {
-    let (one, other) = (capabilities("m", 16), capabilities("m", 64));
-    let nodes = vec![
-        node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &one)]),
-        node("b", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &other)]),
+fn workers_with_different_cards_serve_as_separate_versions() {
+    let base = capabilities("m", 16);
+    let edits: [fn(&mut ModelCard); 6] = [
+        |card| card.block_tokens = 64,
+        |card| card.context_length = 128,
+        |card| card.bundle_digest.push('x'),
+        |card| card.checkpoint.push('x'),
+        |card| card.eos_ids.push(9),
+        |card| card.hash_seed = HashSeed(2),
     ];
-    let catalog = read(nodes, &[&one, &other]);
-    assert_eq!(catalog.workers().count(), 1);
-    assert_eq!(catalog.refused[0].0.to_string(), "b/0");
-    let reason = &catalog.refused[0].1;
-    assert!(reason.contains("blocks of 64 tokens") && reason.contains("with blocks of 16 tokens, or"), "{reason}");
+    for edit in edits {
+        let mut edited = base.clone();
+        edit(&mut edited.card);
+        let nodes = vec![
+            node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &edited)]),
+            node("m", NodeState::Alive, (0..3).map(|index| worker(index, Lifecycle::Serving, &base)).collect()),
+        ];
+        let catalog = read(nodes, &[&base, &edited]);
+        let mut versions = catalog.eligible_versions(&base.card.id, &Wishes::default());
+        versions.sort_by_key(|served| served.capacity);
+        let found: Vec<_> = versions.iter().map(|served| (&served.card, served.capacity)).collect();
+        assert_eq!(found, [(&edited.card, 8), (&base.card, 24)]);
+
+        let worker = Some(WorkerId { node: NodeId::new("a").expect("name"), index: 0 });
+        let pinned = catalog.eligible_versions(&base.card.id, &Wishes { worker, ..Wishes::default() });
+        assert_eq!(pinned, versions[..1]);
+    }
 }
 
 #[test]
@@ -98,7 +115,8 @@ fn suspects_are_marked_and_suspect_routers_stand_apart() {
     let names = |nodes: &[NodeId]| nodes.iter().map(|node| node.as_str().to_owned()).collect::<Vec<_>>();
     assert_eq!(names(&catalog.routers), ["b"]);
     assert_eq!(names(&catalog.routers_suspect), ["a"]);
-    let suspects: Vec<_> = catalog.models[&caps.card.id].workers.iter().map(|worker| worker.suspect).collect();
+    let suspects: Vec<_> =
+        catalog.models[&VersionedModel::of(&caps.card)].workers.iter().map(|worker| worker.suspect).collect();
     assert_eq!(suspects, [true, false]);
 }
 

@@ -1,6 +1,6 @@
 //! Who may not have a request.
 //!
-//! The first six stand in every policy: [`Excluded`], [`Pinned`], [`Selected`], [`Revised`], [`Adapted`], [`Tainted`]. The others are asked for in the
+//! These stand in every policy: [`Excluded`], [`Pinned`], [`Selected`], [`Revised`], [`Adapted`], [`KvCapacityFilter`], [`Tainted`]. The others are asked for in the
 //! configuration. What depends on labels alone is judged once for each set of labels, not for each worker.
 
 use super::{Filter, Params, PolicyError, Question};
@@ -75,8 +75,7 @@ impl Filter for Selected {
     }
 }
 
-/// Workers of another revision of the model than the request asks for: an answer that has begun goes on with the weights that
-/// began it.
+/// Excludes workers whose `revision` label differs from the requested one.
 #[derive(Debug, Clone, Default)]
 pub struct Revised {
     fits: Vec<bool>,
@@ -96,6 +95,30 @@ impl Filter for Revised {
 
     fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
         self.fits.get(question.fleet.label_set(slot)).copied().unwrap_or(false)
+    }
+}
+
+/// Excludes workers whose KV pool is too small for the prompt. If every pool is, none is excluded, so that a worker
+/// rejects the request with its limit.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct KvCapacityFilter {
+    required_blocks: u32,
+}
+
+impl Filter for KvCapacityFilter {
+    fn name(&self) -> &'static str {
+        "kv-capacity"
+    }
+
+    fn prepare(&mut self, question: &Question<'_>) -> bool {
+        let Question { ask, fleet, .. } = question;
+        self.required_blocks = ask.prompt_tokens.saturating_add(1).div_ceil(ask.block_tokens.max(1));
+        fleet.min_kv_blocks.is_some_and(|smallest| smallest < self.required_blocks)
+            && fleet.places.iter().any(|limits| limits.blocks >= self.required_blocks)
+    }
+
+    fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
+        question.fleet.places[slot].blocks >= self.required_blocks
     }
 }
 

@@ -44,6 +44,7 @@ fn small() -> Arc<dyn LoadedModel> {
         batch_tokens_max: 256,
         kernel: KernelChoice::Auto,
         activations: starling_engine::Activations::default(),
+        identity: Default::default(),
     };
     Arc::new(SimulatedModel::load(&options).expect("a model"))
 }

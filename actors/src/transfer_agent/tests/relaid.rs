@@ -231,6 +231,7 @@ async fn xfr_09_the_real_models_blocks_are_converted_and_its_text_is_the_same() 
         batch_tokens_max: 256,
         kernel: KernelChoice::Auto,
         activations: starling_engine::Activations::default(),
+        identity: Default::default(),
     };
     let model = starling_engine::load(&options, &mut |_| {}).expect("loads");
     let (first, second) = two("relaid-real", &model, KvOrder::LayerKvTokenHeadDim).await;

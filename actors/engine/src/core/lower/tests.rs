@@ -115,6 +115,7 @@ fn engine(kv_blocks: u32, options: &TierOptions) -> CoreEngine<Pattern> {
     let card = ModelCard {
         id: ModelId::new("m").expect("name"),
         architecture: "test".into(),
+        checkpoint: String::new(),
         context_length: 120,
         vocab_size: 100,
         block_tokens: BLOCK as u32,

@@ -42,6 +42,7 @@ fn model_with(threads: usize, activations: Activations) -> EmbeddedModel {
         batch_tokens_max: 256,
         kernel: KernelChoice::Auto,
         activations,
+        identity: Default::default(),
     };
     EmbeddedModel::load(&options, &mut |_| {}).unwrap()
 }

@@ -189,6 +189,7 @@ pub(super) fn load_with(
         batch_tokens_max: 64,
         kernel,
         activations,
+        identity: Default::default(),
     };
     EmbeddedModel::load(&options, &mut |_| {})
 }

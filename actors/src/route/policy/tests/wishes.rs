@@ -133,3 +133,12 @@ fn doubtful_and_cooling_workers_are_the_last_resort_and_excluded_ones_none() {
     assert_eq!(ask(&[worker(1), worker(2)], &[], &mut bench), Some(worker(0)));
     assert_eq!(ask(&[worker(0), worker(1), worker(2)], &[], &mut bench), None);
 }
+
+#[test]
+fn long_prompts_avoid_a_worker_whose_kv_pool_cannot_hold_them() {
+    let mut bench = Bench::new(PolicyName::RoundRobin, 2);
+    let small = Places { blocks: 16, ..bench.desk.fleet().places[0] };
+    bench.desk.seat(&worker(0), Incarnation(1), small, Standing::Sound);
+    assert_eq!(bench.counts(4, |index| hashes(index as u128, 16)), [0, 4]);
+    assert_eq!(bench.counts(4, |index| hashes(index as u128, 15)), [2, 2]);
+}
