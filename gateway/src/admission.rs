@@ -42,6 +42,8 @@ pub(crate) struct Ticket {
     permit: Option<Reservation>,
     memory: Option<Reservation>,
     memory_bytes: usize,
+    /// Size of the retained request body, accounted in addition to `memory_bytes`.
+    body_bytes: usize,
     verdict: Option<Outcome>,
     since: Instant,
 }
@@ -67,6 +69,7 @@ impl Admission {
             permit: None,
             memory: None,
             memory_bytes: 0,
+            body_bytes: 0,
             verdict: None,
             since: Instant::now(),
         }
@@ -132,10 +135,28 @@ impl Ticket {
     pub(crate) fn set_memory(&mut self, bytes: usize) -> Result<(), HttpFault> {
         if let Some(memory) = &mut self.memory {
             // Rounding down leaves the first unit free and keeps most calls off the quota's lock.
-            memory.resize(bytes - bytes % BYTES_PER_PERMIT)?;
+            let total = bytes + self.body_bytes;
+            memory.resize(total - total % BYTES_PER_PERMIT)?;
         }
         self.memory_bytes = bytes;
         Ok(())
+    }
+
+    /// Keeps a body of `bytes` accounted, on top of later [`Self::set_memory`] calls.
+    pub(crate) fn retain_body(&mut self, bytes: usize) {
+        self.body_bytes = bytes;
+    }
+
+    /// Size of the retained request body.
+    pub(crate) fn body_bytes(&self) -> usize {
+        self.body_bytes
+    }
+
+    /// Returns the retained body's share of the memory budget.
+    pub(crate) fn release_body(&mut self) {
+        self.body_bytes = 0;
+        // Shrinking a reservation cannot fail.
+        self.set_memory(self.memory_bytes).ok();
     }
 
     /// Accounts `bytes` more to the request.

@@ -1,75 +1,70 @@
 //! `POST /v1/completions`.
 
-use std::sync::Arc;
-
-use axum::{Extension, body::Body, extract::State, response::Response};
-use hyper::Request;
+use starling_actors::engine::ModelCard;
 use starling_ids::TokenId;
 
 use crate::{
+    RequestLimits,
     admission::Ticket,
-    caller::header_priority,
-    chat::{Job, answer},
-    context::{App, Names},
+    context::App,
+    dispatch::ApiRequest,
     error::Fault,
     metrics::Route,
     openai::{
         json,
-        request::{CompletionRequest, PromptInput},
+        request::{CompletionRequest, Params, PromptInput},
         response::Shape,
         validate::{self, PromptOrigin, ValidateError},
     },
     prompt::PromptModel,
-    reply,
+    respond::Job,
     text::MessageRules,
+    version_affinity::ConversationKey,
 };
 
 const ORIGIN: PromptOrigin = PromptOrigin { param: "prompt" };
 
-/// Completes one or more raw prompts.
-pub(crate) async fn completions(
-    State(app): State<Arc<App>>,
-    Extension(names): Extension<Names>,
-    request: Request<Body>,
-) -> Response {
-    let mut ticket = app.admission.arrive(Route::Completions);
-    match app.in_time(prepare(&app, &mut ticket, request)).await {
-        Ok(job) => answer(&app, &names, ticket, job).await,
-        Err(fault) => reply::refuse(&fault, ticket),
-    }
-}
+impl ApiRequest for CompletionRequest {
+    const ROUTE: Route = Route::Completions;
 
-async fn prepare(app: &App, ticket: &mut Ticket, request: Request<Body>) -> Result<Job, Fault> {
-    let caller = app.authorize(request.headers())?;
-    let urgency = header_priority(request.headers())?;
-    let manner = app.manner(request.headers(), &caller)?;
-    app.admit(ticket, &caller, &request)?;
-    let body = app.body(ticket, request).await?;
-    let bytes = body.len();
-    let limits = app.config.limits.request;
-    let parsed = app.pool.run(ticket.tenant(), bytes, move || CompletionRequest::parse(&body, &limits)).await??;
-    ticket.set_memory(parsed.heap_bytes().max(bytes))?;
-    let CompletionRequest { prompts, echo, mut params } = parsed;
-    let who = caller.asks(urgency, params.priority)?;
-    let card = app.card_in_reach(&params.model).await?;
-    let model = app.models.get(&*app.backend, &card).await?;
-    params.drawing = params.drawing.or(model.drawing());
-    let tokenizing = model.clone();
-    let context = card.context_length as usize;
-    let echo_max = echo.then_some(app.config.limits.body_size_max);
-    let job = move || tokenize(&tokenizing, prompts, context, echo_max);
-    let Tokenized { prompts, echo } = app.pool.run(ticket.tenant(), bytes, job).await??;
-    // Every choice holds a copy of its echoed prompt, and the response holds another.
-    let echoes = echo.iter().map(|text| params.choices as usize * (text.len() + json::escaped_len(text)));
-    ticket.set_memory(prompts.iter().map(|ids| params.generation_bytes(ids.len())).chain(echoes).sum())?;
-    let seed = rand::random::<u64>();
-    let spec = |(index, prompt)| {
-        // Without a seed of the client's, prompts draw apart; with one, each draws as it would alone.
-        validate::spec(&params, &card, prompt, ORIGIN, seed.wrapping_add(index as u64 * u64::from(params.choices)))
-    };
-    let specs = prompts.into_iter().enumerate().map(spec).collect::<Result<_, _>>()?;
-    let (origin, shape, message) = (ORIGIN, Shape::Text, MessageRules::default());
-    Ok(Job { card, model, params, who, manner, specs, origin, shape, message, echo })
+    fn from_body(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
+        Self::parse(body, limits)
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.heap_bytes()
+    }
+
+    fn params_mut(&mut self) -> &mut Params {
+        &mut self.params
+    }
+
+    fn conversation_key(&self, tenant: &str) -> ConversationKey {
+        ConversationKey::from_prompt((tenant, &self.params.model), &self.prompts)
+    }
+
+    async fn preprocess(self, app: &App, ticket: &mut Ticket, card: ModelCard) -> Result<Job, Fault> {
+        let bytes = ticket.body_bytes();
+        let Self { prompts, echo, mut params } = self;
+        let model = app.models.get(&*app.backend, &card).await?;
+        params.drawing = params.drawing.or(model.drawing());
+        let tokenizing = model.clone();
+        let context = card.context_length as usize;
+        let echo_max = echo.then_some(app.config.limits.body_size_max);
+        let job = move || tokenize(&tokenizing, prompts, context, echo_max);
+        let Tokenized { prompts, echo } = app.pool.run(ticket.tenant(), bytes, job).await??;
+        // Every choice holds a copy of its echoed prompt, and the response holds another.
+        let echoes = echo.iter().map(|text| params.choices as usize * (text.len() + json::escaped_len(text)));
+        ticket.set_memory(prompts.iter().map(|ids| params.generation_bytes(ids.len())).chain(echoes).sum())?;
+        let seed = rand::random::<u64>();
+        let spec = |(index, prompt)| {
+            // Without a seed of the client's, prompts draw apart; with one, each draws as it would alone.
+            validate::spec(&params, &card, prompt, ORIGIN, seed.wrapping_add(index as u64 * u64::from(params.choices)))
+        };
+        let specs = prompts.into_iter().enumerate().map(spec).collect::<Result<_, _>>()?;
+        let (origin, shape, message) = (ORIGIN, Shape::Text, MessageRules::default());
+        Ok(Job { card, model, params, specs, origin, shape, message, echo })
+    }
 }
 
 #[derive(Default)]

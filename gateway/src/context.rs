@@ -1,7 +1,7 @@
 //! What all handlers share, and what one request brings along in its head and body.
 
 use std::{
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{SystemTime, UNIX_EPOCH},
 };
 
@@ -27,6 +27,7 @@ use crate::{
     pool::TokenizerPool,
     prompt::PromptModels,
     quota::Tenant,
+    version_affinity::VersionAffinity,
 };
 
 /// The header that names a request, in and out.
@@ -40,6 +41,7 @@ pub(crate) struct App {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) admission: Arc<Admission>,
     pub(crate) models: PromptModels,
+    pub(crate) version_affinity: Mutex<VersionAffinity>,
     pub(crate) pool: Arc<TokenizerPool>,
     pub(crate) metrics_render: crate::MetricsRender,
     /// Views of the cluster that are being made.
@@ -128,32 +130,27 @@ impl App {
         Manner::of(headers, &self.config.session_header, caller)
     }
 
-    /// The card of a model that can be asked for now, by its exact name.
+    /// Returns the card of a model's routable version with the longest context.
     pub(crate) fn card(&self, name: &str) -> Result<ModelCard, Fault> {
-        let served = self.backend.models().into_iter().find(|served| served.card.id.as_str() == name);
-        if let Some(served) = served {
-            return Ok(served.card);
-        }
-        // A name that no model can have is not served either; it is shown without what makes it impossible.
-        let plain: String = name.trim().chars().filter(|c| !c.is_control()).take(80).collect();
-        let id = ModelId::new(name).or_else(|_| ModelId::new(plain.trim()));
-        Err(id.map_or_else(
-            |_| Fault::Validate(crate::openai::validate::ValidateError::value("model", "is not a model's name")),
-            |id| {
-                // A model whose workers are out of reach for a moment is worth another try; an unknown one is not.
-                let here = self.backend.is_known_model(&id);
-                let away = || GenerateError::Unavailable(format!("no worker of `{id}` can be reached now"));
-                Fault::Generate(if here { away() } else { GenerateError::UnknownModel(id) })
-            },
-        ))
+        let cards = self.backend.models().into_iter().map(|served| served.card).filter(|card| card.id.as_str() == name);
+        cards.max_by_key(|card| card.context_length).ok_or_else(|| self.unserved_model(name))
     }
 
-    /// The card of a model for a request, which waits for one whose workers are out of reach for a moment.
-    pub(crate) async fn card_in_reach(&self, name: &str) -> Result<ModelCard, Fault> {
-        if let Ok(id) = ModelId::new(name) {
-            self.backend.reach(&id).await;
+    /// Returns the error for a model without routable workers: retryable if the model is known, "not found" otherwise.
+    pub(crate) fn unserved_model(&self, name: &str) -> Fault {
+        let printable: String = name.trim().chars().filter(|c| !c.is_control()).take(80).collect();
+        match ModelId::new(name).or_else(|_| ModelId::new(printable.trim())) {
+            Ok(id) if id.as_str() == name && self.backend.is_known_model(&id) => {
+                GenerateError::Unavailable(format!("model `{id}` has no available worker")).into()
+            }
+            Ok(id) => GenerateError::UnknownModel(id).into(),
+            Err(_) => crate::openai::validate::ValidateError::value("model", "is not a model's name").into(),
         }
-        self.card(name)
+    }
+
+    pub(crate) fn version_affinity(&self) -> MutexGuard<'_, VersionAffinity> {
+        // Every entry is valid on its own, so poisoning is harmless.
+        self.version_affinity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs what comes before a worker is asked, for no longer than a whole request may take.

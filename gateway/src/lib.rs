@@ -1,7 +1,8 @@
 //! The OpenAI HTTP API in front of the cluster.
 //!
 //! A request passes through the files in this order: `connection` takes it, `server` finds its route, `admission` counts it,
-//! [`openai`] validates it, [`prompt`] turns it into tokens, the [`Backend`] finds a worker, `run` follows the
+//! [`openai`] validates it, `dispatch` selects a model version,
+//! [`prompt`] turns it into tokens, the [`Backend`] finds a worker, `run` follows the
 //! answer, [`text`] turns tokens into text, `sse` or `reply` writes it. The gateway knows the cluster only as a
 //! [`Backend`]; it holds no actor and no link.
 
@@ -18,6 +19,7 @@ mod completions;
 mod connection;
 mod console;
 mod context;
+mod dispatch;
 mod error;
 #[cfg(test)]
 mod fixtures;
@@ -29,11 +31,13 @@ mod pool;
 mod quota;
 mod ratelimit;
 mod reply;
+mod respond;
 mod run;
 mod server;
 mod sse;
 #[cfg(test)]
 mod tests;
+mod version_affinity;
 
 pub use backend::{Backend, Call, Generation, Readiness, View};
 pub use caller::{ApiKey, Caller, PRIORITY_MAX, PRIORITY_MIN, Scope, Who};

@@ -128,6 +128,11 @@ impl Run {
             .ok()
     }
 
+    /// See [`Ticket::release_body`].
+    pub(crate) fn release_body(&mut self) {
+        self.ticket.release_body();
+    }
+
     /// Answers of all prompts together.
     pub(crate) fn choices(&self) -> usize {
         self.parts.len() * self.choices_per_part as usize

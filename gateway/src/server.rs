@@ -23,13 +23,14 @@ use tokio::{net::TcpListener, sync::Semaphore};
 use crate::{
     Backend, ConfigError, GatewayConfig, Readiness,
     admission::Admission,
-    chat, completions,
     connection::{self, Connections},
     console,
     context::{App, Names, REQUEST_ID},
+    dispatch,
     error::{Fault, HttpFault},
     metrics::Route,
     models,
+    openai::request::{ChatRequest, CompletionRequest},
     pool::TokenizerPool,
     prompt::{PromptModels, template::TemplateLimits},
     reply,
@@ -156,6 +157,7 @@ pub(crate) fn app(config: GatewayConfig, backend: Arc<dyn Backend>, metrics_rend
         config,
         backend,
         metrics_render,
+        version_affinity: Default::default(),
         views: Semaphore::new(console::VIEWS_AT_ONCE),
     })
 }
@@ -163,8 +165,8 @@ pub(crate) fn app(config: GatewayConfig, backend: Arc<dyn Backend>, metrics_rend
 /// All routes.
 pub(crate) fn router(app: Arc<App>) -> Router {
     let api = Router::new()
-        .route("/v1/chat/completions", post(chat::chat))
-        .route("/v1/completions", post(completions::completions))
+        .route("/v1/chat/completions", post(dispatch::serve::<ChatRequest>))
+        .route("/v1/completions", post(dispatch::serve::<CompletionRequest>))
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::one));
     with_admin(api, app)

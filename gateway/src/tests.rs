@@ -13,3 +13,4 @@ mod manner;
 mod meters;
 mod streams;
 mod tools;
+mod versions;

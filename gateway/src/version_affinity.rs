@@ -6,7 +6,10 @@
 //! Unrelated requests can have the same first turn, such as a few-shot preamble. Once a prefix has been continued too
 //! often to be one conversation, its requests are hashed by their full content, so they cannot overload one version.
 
-use std::{collections::HashMap, hash::{Hash, Hasher}};
+use std::{
+    collections::HashMap,
+    hash::{Hash, Hasher},
+};
 
 use serde_json::Value;
 use starling_actors::{engine::ModelVersion, generate::ServedModel, route::versions};

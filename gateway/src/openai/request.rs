@@ -97,7 +97,7 @@ pub struct ChatRequest {
 }
 
 /// One prompt of a completions request.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum PromptInput {
     /// To be tokenized.
     Text(String),
