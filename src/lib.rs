@@ -319,6 +319,7 @@
 //!
 //! [`node::Node`] is what `starling up` runs, with [`config::Config`] as its settings. `ARCHITECTURE.md` in the source
 //! folder walks a request through it.
+#![forbid(unsafe_code)]
 
 mod api_keys;
 mod backend;

@@ -4,6 +4,7 @@
 //! [`generate`] (a request) and [`report`] (a worker about itself), under the endpoints of [`names`]. What they
 //! decide is in [`route`], in [`plan`] and in the engine crate, without I/O and without a clock. [`client`] is how everybody else
 //! asks for tokens.
+#![forbid(unsafe_code)]
 
 mod announce;
 mod budgets;

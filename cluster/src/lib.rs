@@ -5,6 +5,7 @@
 //! ([`session`]) are actor messages for control; [`keys`] rolls the secrets that keep strangers out ([`security`]). [`mesh::Mesh`] is the handle that the rest of the product
 //! and other people's programs hold; [`program`] is the typed way to use it. No type here knows what a model, a
 //! prompt or a KV block is.
+#![forbid(unsafe_code)]
 
 pub mod blobs;
 pub mod config;

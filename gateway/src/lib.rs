@@ -5,6 +5,7 @@
 //! [`prompt`] turns it into tokens, the [`Backend`] finds a worker, `run` follows the
 //! answer, [`text`] turns tokens into text, `sse` or `reply` writes it. The gateway knows the cluster only as a
 //! [`Backend`]; it holds no actor and no link.
+#![forbid(unsafe_code)]
 
 pub mod backend;
 pub mod config;

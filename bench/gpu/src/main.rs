@@ -2,7 +2,7 @@
 //!
 //! Prints one line a check and a table of rates beside plain copies of the driver in the same run; ends with 0 when all
 //! checks hold, and when there is no GPU, which it says. Under 4 minutes. Seed, sizes and rounds are fixed and printed.
-
+#![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a program whose output is its result")]
 
 mod checks;

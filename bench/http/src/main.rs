@@ -4,6 +4,7 @@
 //!
 //! `ask` prints one line of JSON. `bench/gateways.py` runs both beside gateways and reads what those cost.
 //! Everything runs on one thread, so that the core beside the gateway is enough for it.
+#![forbid(unsafe_code)]
 
 mod answer;
 mod ask;

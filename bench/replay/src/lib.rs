@@ -4,6 +4,7 @@
 //! cluster under several policies and loads, `report` sums up, `plot` draws. What is simulated is time, the wires and the
 //! computation; what decides is the product's own code. One seed gives one run.
 //! Called by `starling bench replay`. Never: prints, opens a socket.
+#![forbid(unsafe_code)]
 
 pub mod cluster;
 pub mod plot;

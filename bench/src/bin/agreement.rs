@@ -2,6 +2,7 @@
 //!
 //! `agreement [--model FILE] [--threads N] [--activations int8|int16] [--golden FILE]`
 //! The reference is `greedy.jsonl`, which `reference.py` made. End tokens are never chosen, as there.
+#![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::{error::Error, path::PathBuf};

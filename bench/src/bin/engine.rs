@@ -4,6 +4,7 @@
 //!     [--activations int8|int16] [--runs N] [--only NAME,..] [--json]`
 //! A figure is the median of the runs. Sequences run through the scheduler and the sampler, greedily, past any end
 //! token, as `llama_cpp.py` runs them on llama.cpp.
+#![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use std::{error::Error, sync::Arc, time::Instant};

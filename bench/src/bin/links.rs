@@ -5,6 +5,7 @@
 //! Carriers: `mesh` (this project, TLS 1.3), `bare` (plain TCP, frames by hand, a task for each stream as well), `tls`
 //! (the same under the mesh's TLS), `loop` (plain TCP without tasks and queues), `actors` (ractor_cluster alone) and
 //! `velo`, when `bench/peers` has been built with `CARGO_TARGET_DIR=target/peers`.
+#![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
 use starling_bench::links::{Failure, drive, side};

@@ -1,4 +1,5 @@
 //! Runs the product's membership and directory on a virtual clock, and holds them to their bars.
+#![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 #![allow(clippy::print_stderr, reason = "and its progress")]
 

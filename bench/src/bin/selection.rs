@@ -1,6 +1,7 @@
 //! How long a shard takes to choose among 32, 1,024 and 10,000 workers; one line of JSON a figure.
 //!
 //! `selection [--workers 32,1024,10000] [--samples 3000] [--policy starling]`. `bench/compare_selection.py` runs it beside a peer's.
+#![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its figures")]
 
 use starling_actors::route::policy::PolicyName;

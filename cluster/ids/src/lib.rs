@@ -2,6 +2,7 @@
 //!
 //! A leaf: it depends on no other crate of the workspace, does no I/O and reads no clock, so that any
 //! part of the system can name any other part without importing it.
+#![forbid(unsafe_code)]
 
 mod block;
 mod endpoint;

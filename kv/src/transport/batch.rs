@@ -8,7 +8,12 @@ use std::{any::Any, borrow::Cow, fmt, ops::Range, time::Duration};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
 
-use super::{error::TransferError, grant::GrantToken, region::Region};
+use super::{
+    error::TransferError,
+    grant::GrantToken,
+    range_lock::RangeSet,
+    region::{Region, page_range},
+};
 
 /// Pages of one batch at most.
 pub const PAGES_MAX: usize = 65_536;
@@ -89,7 +94,7 @@ pub struct Batch {
     pub local: Region,
     /// The memory on the other side.
     pub remote: RegionId,
-    /// What to move, in this order.
+    /// What to move, in this order. Destination ranges must not overlap.
     pub pages: Vec<Page>,
     /// What it must hash to. A pull is checked here, a push by the peer, before either counts as done.
     pub checksums: Checksums,
@@ -143,6 +148,14 @@ impl Batch {
         self.pages.iter().map(|page| u64::from(page.len)).sum()
     }
 
+    pub(crate) fn local_ranges(&self) -> Vec<Range<u64>> {
+        self.pages.iter().map(|page| page_range(page.local, page.len)).collect()
+    }
+
+    pub(crate) fn remote_ranges(&self) -> Vec<Range<u64>> {
+        self.pages.iter().map(|page| page_range(page.remote, page.len)).collect()
+    }
+
     /// Whether its pages lie inside the local region and its numbers make sense.
     pub(crate) fn check(&self) -> Result<(), TransferError> {
         if self.pages.len() > PAGES_MAX {
@@ -153,6 +166,10 @@ impl Batch {
         };
         if let Some(page) = self.pages.iter().position(wrong) {
             return Err(TransferError::OutOfBounds { page });
+        }
+        // The destination of a pull is checked for overlap when it is locked, which saves sorting its pages twice.
+        if self.direction == Direction::Push {
+            RangeSet::disjoint(self.remote_ranges()).ok_or_else(TransferError::overlap)?;
         }
         let sums = match &self.checksums {
             Checksums::None => true,

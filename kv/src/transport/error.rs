@@ -79,6 +79,12 @@ pub enum TransferError {
     Local(String),
 }
 
+impl TransferError {
+    pub(crate) fn overlap() -> Self {
+        Self::Unsupported("destination ranges overlap".to_owned())
+    }
+}
+
 impl From<std::io::Error> for TransferError {
     fn from(error: std::io::Error) -> Self {
         use std::io::ErrorKind as Kind;

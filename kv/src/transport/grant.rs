@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     batch::{Direction, RegionId},
     error::Refusal,
+    range_lock::RangeSet,
 };
 
 /// Grants of one host at most, those included that ended while a peer still used them.
@@ -51,8 +52,7 @@ pub struct Grant {
 struct Entry {
     direction: Direction,
     region: RegionId,
-    /// Sorted, joined where they touch, not empty.
-    ranges: Vec<Range<u64>>,
+    ranges: RangeSet,
     expires: Instant,
     uses: usize,
     revoked: bool,
@@ -64,25 +64,9 @@ pub struct Grants {
     table: Mutex<HashMap<GrantToken, Entry>>,
 }
 
-/// Sorts ranges and joins those that touch or overlap.
-fn joined(mut ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    ranges.retain(|range| range.start < range.end);
-    ranges.sort_by_key(|range| range.start);
-    let mut out: Vec<Range<u64>> = Vec::with_capacity(ranges.len());
-    for range in ranges {
-        match out.last_mut() {
-            Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
-            _ => out.push(range),
-        }
-    }
-    out
-}
-
 impl Entry {
     fn covers(&self, at: u64, len: u64) -> bool {
-        let Some(end) = at.checked_add(len) else { return false };
-        let after = self.ranges.partition_point(|range| range.start <= at);
-        after > 0 && len > 0 && end <= self.ranges[after - 1].end
+        at.checked_add(len).is_some_and(|end| self.ranges.covers(&(at..end)))
     }
 
     fn alive(&self, now: Instant) -> Result<(), Refusal> {
@@ -112,7 +96,10 @@ impl Grants {
             return Err(Refusal::Busy);
         }
         let Grant { token, direction, region, ranges, expires } = grant;
-        table.insert(token, Entry { direction, region, ranges: joined(ranges), expires, uses: 0, revoked: false });
+        table.insert(
+            token,
+            Entry { direction, region, ranges: RangeSet::union(ranges), expires, uses: 0, revoked: false },
+        );
         Ok(())
     }
 

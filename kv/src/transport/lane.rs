@@ -4,7 +4,13 @@
 
 use std::{os::fd::BorrowedFd, sync::Arc};
 
-use super::{batch::Checksums, error::TransferError, host::Serving, region::Region, stream::PageList};
+use super::{
+    batch::Checksums,
+    error::TransferError,
+    host::Serving,
+    region::{Region, RegionGuard},
+    stream::PageList,
+};
 
 /// What makes one-sided operations and messages possible on a connection.
 pub(crate) trait Lanes: Send + Sync + 'static {
@@ -37,8 +43,8 @@ pub(crate) trait Lane {
     /// Sends pages. On return their memory is not read any more.
     fn send(&self, job: &Job<'_>) -> Result<(), TransferError>;
 
-    /// Takes these pages from now on.
-    fn expect(&self, job: &Job<'_>);
+    /// Starts receiving into the job's pages, which `guard` has write-locked.
+    fn expect(&self, job: &Job<'_>, guard: RegionGuard);
 
     /// Waits until all that is expected is in place and good. On return nothing is written any more.
     fn take(&self, job: &Job<'_>) -> Result<(), TransferError>;

@@ -74,6 +74,18 @@ pub(crate) fn copy_pages(
     progress: &Progress,
     mut look: impl FnMut() -> Result<(), TransferError>,
 ) -> Result<(), TransferError> {
+    // Two transfers can each hold what the other waits for only if a lease has ended, which `look` detects.
+    let mut keep_waiting = || progress.halted().and_then(|()| look());
+    let _guards = match batch.direction {
+        Direction::Pull => [
+            batch.local.lock_while(Vec::new(), batch.local_ranges(), &mut keep_waiting)?,
+            remote.lock_while(batch.remote_ranges(), Vec::new(), &mut keep_waiting)?,
+        ],
+        Direction::Push => [
+            remote.lock_while(Vec::new(), batch.remote_ranges(), &mut keep_waiting)?,
+            batch.local.lock_while(batch.local_ranges(), Vec::new(), &mut keep_waiting)?,
+        ],
+    };
     let mut verifier = Verifier::new(&batch.checksums, batch.pages.len());
     let mut good = 0;
     for (index, page) in batch.pages.iter().enumerate() {
@@ -89,7 +101,7 @@ pub(crate) fn copy_pages(
             Direction::Pull => (remote, local),
             Direction::Push => (local, remote),
         };
-        // SAFETY: both ranges were checked against their mappings above, and both mappings are held by their regions.
+        // SAFETY: both ranges are in bounds; `_guards` locks `from` for reading and `to` for writing.
         let sum = unsafe { copy::page(from, to, page.len as usize, verifier.wanted()) };
         good = verifier.next(sum)?;
     }

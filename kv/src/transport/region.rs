@@ -1,22 +1,37 @@
-//! Shell: memory that transfers may touch.
+//! Shell: KV memory shared by an engine and the transports.
 //!
-//! Owns the mapping and its file descriptor. Called by engines for their KV memory and by every transport.
+//! The block pool keeps accesses apart in normal operation, but memory safety does not depend on it: Rust code accesses
+//! the bytes only under the region's byte-range lock ([`RegionGuard`]).
 //!
-//! Who may touch which bytes is not decided here: the block pool's states decide. A transfer reads only pages of
-//! blocks that are pinned for it and writes only pages of blocks that are being filled for it; an engine writes only
-//! blocks that it fills. A page that somebody else writes meanwhile (another process may hold a mapping) gives torn
-//! bytes and nothing worse: bytes are data here, never lengths or addresses, and checksums are compared before use.
+//! - A transfer write-locks its destination until it ends. For a one-sided push the owner locks on the peer's behalf.
+//! - A source is never read-locked while waiting for the peer that pulls it, so a frozen peer cannot stall the engine.
+//! - Readers outside Rust or outside this process (UCX, a peer's `shm` mapping) use raw pointers and do not take the
+//!   owner's lock. After their lease ends they may copy stale bytes, which the lease check and the checksums reject.
+//!
+//! A process or device that was given write access to the mapping is trusted to write only the ranges it was granted.
 
 use std::{
     ffi::c_void,
+    io::IoSliceMut,
+    ops::Range,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
-    ptr,
+    ptr, slice,
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use rustix::{fs, mm};
 
-use super::error::TransferError;
+use super::{
+    copy,
+    error::TransferError,
+    range_lock::{Claim, RangeLock, RangeSet},
+};
+
+/// Longest wait for a conflicting guard. Reaching it means that two owners were given the same block.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Copies up to this size are cheaper than creating a guard.
+const INLINE_COPY_BYTES: u64 = 1024;
 
 /// A handle of one mapping; clones share it, and the last one unmaps it.
 #[derive(Debug, Clone)]
@@ -30,9 +45,10 @@ struct Mapping {
     len: usize,
     writable: bool,
     fd: Option<OwnedFd>,
+    lock: RangeLock,
 }
 
-// SAFETY: it is an address, a length and a descriptor; what keeps accesses apart is stated in the module's header.
+// SAFETY: the mapping is not tied to a thread, and `lock` synchronizes access to its bytes.
 unsafe impl Send for Mapping {}
 // SAFETY: as above.
 unsafe impl Sync for Mapping {}
@@ -63,9 +79,12 @@ impl Region {
         let (protection, flags) = (mm::ProtFlags::READ | mm::ProtFlags::WRITE, mm::MapFlags::PRIVATE);
         // SAFETY: a new mapping at an address that the kernel chooses.
         let base = unsafe { mm::mmap_anonymous(ptr::null_mut(), len, protection, flags)? };
+        #[cfg(not(miri))]
         // SAFETY: advice about the mapping made above; a kernel without huge pages says no, and that is all.
         let _without_huge_pages = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
-        Ok(Self { map: Arc::new(Mapping { base: base.cast(), len, writable: true, fd: None }) })
+        Ok(Self {
+            map: Arc::new(Mapping { base: base.cast(), len, writable: true, fd: None, lock: RangeLock::default() }),
+        })
     }
 
     /// A peer's memory by its descriptor, which must be sealed against shrinking.
@@ -83,7 +102,9 @@ impl Region {
         let base = unsafe { mm::mmap(ptr::null_mut(), len, protection, mm::MapFlags::SHARED, &fd, 0)? };
         // SAFETY: advice about the mapping made above; where shared memory has no huge pages, it changes nothing.
         let _without_huge_pages = unsafe { mm::madvise(base, len, mm::Advice::LinuxHugepage) };
-        Ok(Self { map: Arc::new(Mapping { base: base.cast(), len, writable, fd: Some(fd) }) })
+        Ok(Self {
+            map: Arc::new(Mapping { base: base.cast(), len, writable, fd: Some(fd), lock: RangeLock::default() }),
+        })
     }
 
     /// Makes every page of it present now, so that no transfer waits for the kernel to find one.
@@ -103,7 +124,7 @@ impl Region {
 
     /// The memfd, if peers on this host can map it.
     #[must_use]
-    pub fn fd(&self) -> Option<BorrowedFd<'_>> {
+    pub(crate) fn fd(&self) -> Option<BorrowedFd<'_>> {
         self.map.fd.as_ref().map(AsFd::as_fd)
     }
 
@@ -117,8 +138,7 @@ impl Region {
         Ok(fs::open(path, access | fs::OFlags::CLOEXEC, fs::Mode::empty())?)
     }
 
-    /// The first byte. It stays where it is as long as any handle lives. For reads and writes through it the rules in
-    /// the module's header hold.
+    /// The base address, stable while any handle lives. Dereferencing it requires a [`RegionGuard`] for the range.
     #[must_use]
     pub fn base(&self) -> *mut u8 {
         self.map.base
@@ -143,23 +163,117 @@ impl Region {
         self.holds(at, len).then(|| self.map.base.wrapping_add(at as usize))
     }
 
-    /// Copies from the region. `None`, and nothing copied, when the range does not lie inside.
+    /// Locks `reads` for shared and `writes` for exclusive access, waiting up to 30 s for conflicting guards.
+    /// Fails if two of `writes` overlap.
+    pub fn lock(&self, reads: Vec<Range<u64>>, writes: Vec<Range<u64>>) -> Result<RegionGuard, TransferError> {
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        self.lock_while(reads, writes, || if Instant::now() < deadline { Ok(()) } else { Err(TransferError::Timeout) })
+    }
+
+    /// Like [`Region::lock`], but waits until `keep_waiting` fails.
+    pub(crate) fn lock_while(
+        &self,
+        reads: Vec<Range<u64>>,
+        writes: Vec<Range<u64>>,
+        keep_waiting: impl FnMut() -> Result<(), TransferError>,
+    ) -> Result<RegionGuard, TransferError> {
+        if !self.map.writable && !writes.is_empty() {
+            return Err(TransferError::Unsupported("the region is read-only".to_owned()));
+        }
+        let writes = RangeSet::disjoint(writes).ok_or_else(TransferError::overlap)?;
+        // Nothing in this process can write a read-only mapping, so one range spares sorting the pages.
+        let whole = 0..self.map.len as u64;
+        let reads = if self.map.writable { reads } else { vec![whole] };
+        let claim = Arc::new(Claim { reads: RangeSet::union(reads), writes });
+        self.map.lock.acquire(&claim, keep_waiting)?;
+        Ok(RegionGuard { region: self.clone(), claim })
+    }
+
+    /// Write-locks the destination pages (offset, length) of a transfer.
+    pub(crate) fn lock_destination(
+        &self,
+        pages: &[(u64, u32)],
+        keep_waiting: impl FnMut() -> Result<(), TransferError>,
+    ) -> Result<RegionGuard, TransferError> {
+        self.lock_while(Vec::new(), pages.iter().map(|(at, len)| page_range(*at, *len)).collect(), keep_waiting)
+    }
+
+    /// Copies from the region. Returns `None` if the range is out of bounds or cannot be [locked](Region::lock).
     #[must_use]
     pub fn read(&self, at: u64, into: &mut [u8]) -> Option<()> {
-        let from = self.at(at, into.len() as u64)?;
-        // SAFETY: `from` has `into.len()` readable bytes; `into` is the caller's alone and cannot overlap a mapping that
-        // is handed out only as a raw pointer.
-        unsafe { ptr::copy_nonoverlapping(from, into.as_mut_ptr(), into.len()) };
+        let len = into.len() as u64;
+        let from = self.at(at, len)?;
+        let range = at..at + len;
+        // SAFETY: `from` is in bounds, and both calls below exclude writers, so it cannot overlap `into` either.
+        let mut copy = || unsafe { ptr::copy_nonoverlapping(from, into.as_mut_ptr(), into.len()) };
+        if len > INLINE_COPY_BYTES || !self.map.lock.run_if_unclaimed(&range, &mut copy) {
+            let _guard = self.lock(vec![range], Vec::new()).ok()?;
+            copy();
+        }
         Some(())
     }
 
-    /// Copies into the region. `None`, and nothing copied, when the range does not lie inside or the region is a peer's
-    /// that may only be read.
+    /// Copies into the region. Returns `None` if the range is out of bounds or cannot be [locked](Region::lock).
     #[must_use]
     pub fn write(&self, at: u64, from: &[u8]) -> Option<()> {
-        let to = self.at(at, from.len() as u64).filter(|_| self.map.writable)?;
-        // SAFETY: `to` has `from.len()` writable bytes and does not overlap `from`, as in `read`.
-        unsafe { ptr::copy_nonoverlapping(from.as_ptr(), to, from.len()) };
+        let len = from.len() as u64;
+        let to = self.at(at, len).filter(|_| self.map.writable)?;
+        let range = at..at + len;
+        // SAFETY: `to` is in bounds and writable, and both calls below have exclusive access to it.
+        let copy = || unsafe { ptr::copy_nonoverlapping(from.as_ptr(), to, from.len()) };
+        if len > INLINE_COPY_BYTES || !self.map.lock.run_if_unclaimed(&range, copy) {
+            let _guard = self.lock(Vec::new(), vec![range]).ok()?;
+            copy();
+        }
         Some(())
+    }
+}
+
+/// The byte range of a page. An end that overflows saturates, which is outside every region.
+pub(crate) fn page_range(at: u64, len: u32) -> Range<u64> {
+    at..at.saturating_add(u64::from(len))
+}
+
+/// Locked byte ranges of a [`Region`]. Keeps the mapping alive and unlocks on drop.
+#[derive(Debug)]
+#[must_use = "the ranges are unlocked when the guard is dropped"]
+pub struct RegionGuard {
+    region: Region,
+    claim: Arc<Claim>,
+}
+
+impl RegionGuard {
+    pub(crate) fn region(&self) -> &Region {
+        &self.region
+    }
+
+    /// Borrows `range`, if it is locked and in bounds.
+    pub(crate) fn bytes(&self, range: &Range<u64>) -> Option<&[u8]> {
+        // A read-only mapping is another process's memory, which the lock does not protect.
+        let locked = self.region.map.writable && (self.claim.writes.covers(range) || self.claim.reads.covers(range));
+        let len = locked.then(|| range.end - range.start)?;
+        let start = self.region.at(range.start, len)?;
+        // SAFETY: in bounds. The lock excludes other writers, and writing through this guard needs `&mut self`.
+        Some(unsafe { slice::from_raw_parts(start, len as usize) })
+    }
+
+    /// Borrows `ranges` for a vectored read, if they are write-locked, in bounds and disjoint.
+    pub(crate) fn io_slices_mut(&mut self, ranges: &[Range<u64>]) -> Option<Vec<IoSliceMut<'_>>> {
+        RangeSet::disjoint(ranges.to_vec())?;
+        let borrow = |range: &Range<u64>| {
+            let len = self.claim.writes.covers(range).then(|| range.end - range.start)?;
+            let start = self.region.at(range.start, len)?;
+            // SAFETY: in bounds, locked exclusively and disjoint from the other slices, which all borrow `self` mutably.
+            Some(IoSliceMut::new(unsafe { slice::from_raw_parts_mut(start, len as usize) }))
+        };
+        ranges.iter().map(borrow).collect()
+    }
+}
+
+impl Drop for RegionGuard {
+    fn drop(&mut self) {
+        // Unlocking a mutex does not order non-temporal stores.
+        copy::fence();
+        self.region.map.lock.release(&self.claim);
     }
 }

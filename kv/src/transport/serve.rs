@@ -29,10 +29,10 @@ use super::{
     host::Host,
     lane::{Job, Lane, Lanes},
     proto::{ADDRESS_MAX, ANSWER, HEADER, Header, Op, Request, answer},
-    region::Region,
+    region::{Region, RegionGuard},
     sockets,
     stream::{Intake, cut, drain, send_segment},
-    wait::{receive, send, wait_any},
+    wait::{Bounds, receive, send, wait_any},
 };
 
 /// Data connections of one host.
@@ -46,17 +46,19 @@ const LIMIT_MAX: Duration = Duration::from_secs(600);
 
 /// A transfer that the peer does by itself.
 struct Begun {
+    /// The destination of a push, locked on the peer's behalf. Dropped before the grant is released.
+    push: Option<(RegionGuard, Request)>,
     granted: Use,
-    /// What is compared at its end: a push with checksums.
-    promised: Option<(Region, Request)>,
 }
 
 impl Begun {
     /// Its outcome, as far as this side can tell.
-    fn end(&self) -> Result<(), TransferError> {
+    fn end(&mut self) -> Result<(), TransferError> {
         self.granted.alive(Instant::now())?;
-        if let Some((region, request)) = &self.promised {
-            let mut intake = Intake::new(region, &request.pages, &request.checksums);
+        if let Some((guard, request)) = &mut self.push
+            && request.checksums != Checksums::None
+        {
+            let mut intake = Intake::new(guard, &request.pages, &request.checksums);
             cut(&request.pages).try_for_each(|segment| intake.compare(&segment).map(drop))?;
             // Comparing takes a moment.
             self.granted.alive(Instant::now())?;
@@ -213,7 +215,7 @@ impl Connection {
                 }
             }
             Op::End => {
-                let begun = begun.take().ok_or(TransferError::Refused(Refusal::Malformed))?;
+                let mut begun = begun.take().ok_or(TransferError::Refused(Refusal::Malformed))?;
                 let outcome = begun.end();
                 drop(begun);
                 self.answer(outcome.as_ref().copied(), 0)
@@ -235,7 +237,7 @@ impl Connection {
         let job = Job { region: &region, pages, checksums, fd: self.fd.as_fd(), bounds: &bounds, alive: &alive };
         let push = request.op == Op::LanePush;
         if push {
-            lane.expect(&job);
+            lane.expect(&job, self.lock_destination(&region, request, &granted)?);
         }
         self.answer(Ok(()), 0)?;
         let moved = if push { lane.take(&job) } else { lane.send(&job) };
@@ -249,15 +251,31 @@ impl Connection {
         }
     }
 
+    /// Write-locks the pages of a push. Overlapping pages are a protocol violation and close the connection.
+    fn lock_destination(
+        &self,
+        region: &Region,
+        request: &Request,
+        granted: &Use,
+    ) -> Result<RegionGuard, TransferError> {
+        let bounds = self.host.stop.bounds(Some(limit(request)));
+        region.lock_destination(&request.pages, || {
+            granted.alive(Instant::now())?;
+            bounds.halted()
+        })
+    }
+
     fn begin(&self, request: Request, begun: &mut Option<Begun>) -> Result<(), TransferError> {
         let (region, granted) = match self.host.admit(ask(&request), &request.pages) {
             Ok(admitted) => admitted,
             Err(refusal) => return self.refuse(refusal),
         };
-        let push = request.op == Op::BeginPush;
-        let promised = (push && request.checksums != Checksums::None).then_some((region, request));
+        let push = match request.op {
+            Op::BeginPush => Some((self.lock_destination(&region, &request, &granted)?, request)),
+            _ => None,
+        };
         let left = left_ms(&granted);
-        *begun = Some(Begun { granted, promised });
+        *begun = Some(Begun { push, granted });
         self.answer(Ok(()), left)
     }
 
@@ -289,8 +307,9 @@ impl Connection {
             Err(refusal) => return self.refuse(refusal),
         };
         let bounds = self.host.stop.bounds(Some(limit(request)));
+        let mut guard = self.lock_destination(&region, request, &granted)?;
         send(self.fd.as_fd(), &answer(Ok(()), 0), &bounds)?;
-        let mut intake = Intake::new(&region, &request.pages, &request.checksums);
+        let mut intake = Intake::new(&mut guard, &request.pages, &request.checksums);
         for segment in cut(&request.pages) {
             let alive = granted.alive(Instant::now()).map_err(TransferError::from);
             let taken = alive.and_then(|()| intake.take(self.fd.as_fd(), &segment, &bounds).map(drop));
@@ -299,6 +318,7 @@ impl Connection {
                 Err(error @ (TransferError::Checksum { .. } | TransferError::Refused(_))) => {
                     // Said at once, so that the peer stops. What it has sent by then is read, or the reset that closing
                     // would cause could overtake the answer.
+                    drop(guard);
                     drop(granted);
                     self.answer(Err(&error), 0)?;
                     drain(self.fd.as_fd(), &bounds)?;
@@ -307,6 +327,7 @@ impl Connection {
                 Err(error) => return Err(error),
             }
         }
+        drop(guard);
         drop(granted);
         self.answer(Ok(()), 0)
     }

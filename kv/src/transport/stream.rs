@@ -3,20 +3,15 @@
 //! Called by the `tcp` session and by the serving side. Adjacent pages become one slice of a vectored call, so no byte
 //! is copied in this process. Never: keeps an address beyond one call.
 
-use std::{
-    hash::Hasher,
-    io::{IoSlice, IoSliceMut},
-    os::fd::BorrowedFd,
-    slice,
-};
+use std::{hash::Hasher, io::IoSlice, ops::Range, os::fd::BorrowedFd};
 
 use twox_hash::XxHash3_64;
 
 use super::{
     batch::{Checksums, Segment, Verifier, page_sum, segments},
     error::TransferError,
-    region::Region,
-    wait::{Bounds, receive, receive_all, send_all},
+    region::{Region, RegionGuard, page_range},
+    wait::{Bounds, receive, receive_all, send_with},
 };
 
 /// Pages of one region, in the order of the stream: (offset, bytes).
@@ -28,19 +23,19 @@ pub(crate) fn cut(pages: PageList<'_>) -> impl Iterator<Item = Segment> + '_ {
 }
 
 /// Where a segment's bytes lie in memory, adjacent pages joined.
-fn runs(region: &Region, pages: PageList<'_>, segment: &Segment) -> Result<Vec<(*mut u8, usize)>, TransferError> {
-    let mut runs: Vec<(*mut u8, usize)> = Vec::with_capacity(segment.pages.len());
+fn runs(pages: PageList<'_>, segment: &Segment) -> Vec<Range<u64>> {
+    let mut runs: Vec<Range<u64>> = Vec::with_capacity(segment.pages.len());
     for page in segment.pages.clone() {
         let (at, len) = pages[page];
         let whole = segment.pages.len() > 1 || (segment.skip == 0 && segment.bytes == len);
         let (at, len) = if whole { (at, len) } else { (at + u64::from(segment.skip), segment.bytes) };
-        let start = region.at(at, u64::from(len)).ok_or(TransferError::OutOfBounds { page })?;
+        let range = page_range(at, len);
         match runs.last_mut() {
-            Some((last, bytes)) if last.wrapping_add(*bytes) == start => *bytes += len as usize,
-            _ => runs.push((start, len as usize)),
+            Some(last) if last.end == range.start => last.end = range.end,
+            _ => runs.push(range),
         }
     }
-    Ok(runs)
+    runs
 }
 
 /// Sends one segment after `head`.
@@ -51,22 +46,25 @@ pub(crate) fn send_segment(
     segment: &Segment,
     bounds: &impl Bounds,
 ) -> Result<(), TransferError> {
-    let runs = runs(region, pages, segment)?;
-    let mut slices = Vec::with_capacity(runs.len() + 1);
-    if !head.is_empty() {
+    let runs = runs(pages, segment);
+    send_with(fd, head.len() + segment.bytes as usize, bounds, |sent| {
+        // Locked for one non-blocking call at a time: a peer that stops reading must not block the reuse of these pages.
+        let guard = region.lock_while(runs.clone(), Vec::new(), || bounds.halted())?;
+        let mut slices = Vec::with_capacity(runs.len() + 1);
         slices.push(IoSlice::new(head));
-    }
-    for (start, bytes) in runs {
-        // SAFETY: the range was checked against the mapping, which `region` holds. The kernel reads it; if another
-        // process writes it meanwhile, the receiver's checksum says so.
-        slices.push(IoSlice::new(unsafe { slice::from_raw_parts(start, bytes) }));
-    }
-    send_all(fd, &mut slices, bounds)
+        for run in &runs {
+            slices
+                .push(IoSlice::new(guard.bytes(run).ok_or(TransferError::OutOfBounds { page: segment.pages.start })?));
+        }
+        let mut unsent = &mut slices[..];
+        IoSlice::advance_slices(&mut unsent, sent);
+        Ok(rustix::io::writev(fd, unsent))
+    })
 }
 
 /// The receiving end of a stream of pages.
 pub(crate) struct Intake<'a> {
-    region: &'a Region,
+    guard: &'a mut RegionGuard,
     pages: PageList<'a>,
     verifier: Verifier<'a>,
     /// The sum of a page that spans segments.
@@ -75,9 +73,9 @@ pub(crate) struct Intake<'a> {
 }
 
 impl<'a> Intake<'a> {
-    /// For pages that lie inside `region`.
-    pub(crate) fn new(region: &'a Region, pages: PageList<'a>, checksums: &'a Checksums) -> Self {
-        Self { region, pages, verifier: Verifier::new(checksums, pages.len()), open: None, good: 0 }
+    /// For pages that `guard` has write-locked.
+    pub(crate) fn new(guard: &'a mut RegionGuard, pages: PageList<'a>, checksums: &'a Checksums) -> Self {
+        Self { guard, pages, verifier: Verifier::new(checksums, pages.len()), open: None, good: 0 }
     }
 
     /// Receives one segment into place and compares the pages that end in it. Returns the pages that are good by now.
@@ -87,11 +85,8 @@ impl<'a> Intake<'a> {
         segment: &Segment,
         bounds: &impl Bounds,
     ) -> Result<usize, TransferError> {
-        let runs = runs(self.region, self.pages, segment)?;
-        // SAFETY: the ranges were checked against the mapping, which `region` holds; they are joined only where they
-        // follow each other, and the kernel alone writes them during the call.
-        let slice = |(start, bytes)| IoSliceMut::new(unsafe { slice::from_raw_parts_mut(start, bytes) });
-        receive_all(fd, &mut runs.into_iter().map(slice).collect::<Vec<_>>(), bounds)?;
+        let slices = self.guard.io_slices_mut(&runs(self.pages, segment));
+        receive_all(fd, &mut slices.ok_or(TransferError::OutOfBounds { page: segment.pages.start })?, bounds)?;
         self.compare(segment)
     }
 
@@ -100,14 +95,14 @@ impl<'a> Intake<'a> {
         if segment.skip == 0 && segment.ends_page {
             for page in segment.pages.clone() {
                 let (at, len) = self.pages[page];
-                let sum = if self.verifier.wanted() { page_sum(self.bytes(page, at, len)?) } else { 0 };
+                let sum = if self.verifier.wanted() { page_sum(page_bytes(self.guard, page, at, len)?) } else { 0 };
                 self.good = self.verifier.next(sum)?;
             }
             return Ok(self.good);
         }
         let page = segment.pages.start;
         if self.verifier.wanted() {
-            let bytes = self.bytes(page, self.pages[page].0 + u64::from(segment.skip), segment.bytes)?;
+            let bytes = page_bytes(self.guard, page, self.pages[page].0 + u64::from(segment.skip), segment.bytes)?;
             self.open.get_or_insert_with(XxHash3_64::new).write(bytes);
         }
         if segment.ends_page {
@@ -116,12 +111,10 @@ impl<'a> Intake<'a> {
         }
         Ok(self.good)
     }
+}
 
-    fn bytes(&self, page: usize, at: u64, len: u32) -> Result<&'a [u8], TransferError> {
-        let start = self.region.at(at, u64::from(len)).ok_or(TransferError::OutOfBounds { page })?;
-        // SAFETY: the range was checked against the mapping, which `region` holds for as long as the slice lives.
-        Ok(unsafe { slice::from_raw_parts(start, len as usize) })
-    }
+fn page_bytes(guard: &RegionGuard, page: usize, at: u64, len: u32) -> Result<&[u8], TransferError> {
+    guard.bytes(&page_range(at, len)).ok_or(TransferError::OutOfBounds { page })
 }
 
 /// Receives and forgets what comes until the peer closes the connection.

@@ -110,7 +110,8 @@ fn exchange(socket: &OwnedFd, batch: &Batch, progress: &Progress) -> Result<(), 
 }
 
 fn pull(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &Progress) -> Result<(), TransferError> {
-    let mut intake = Intake::new(&batch.local, local, &batch.checksums);
+    let mut guard = batch.local.lock_destination(local, || progress.halted())?;
+    let mut intake = Intake::new(&mut guard, local, &batch.checksums);
     for segment in cut(local) {
         if answered(socket, progress)? != segment.bytes {
             return Err(Refusal::Malformed.into());

@@ -118,8 +118,8 @@ impl Transfer {
         self.progress.pages.load(Ordering::Acquire)
     }
 
-    /// Waits until the first `pages` pages are done or the transfer has ended: for a consumer that acts layer by layer.
-    /// Returns the pages done.
+    /// Waits until the first `pages` pages are done or the transfer has ended.
+    /// Returns the pages done. Destination pages stay locked until the transfer ends.
     pub async fn reached(&self, pages: usize) -> usize {
         Reached { progress: &self.progress, pages }.await
     }

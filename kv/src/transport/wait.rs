@@ -4,7 +4,7 @@
 //! the kernel says so. Never: waits without a deadline or a kick that can end it.
 
 use std::{
-    io::{IoSlice, IoSliceMut},
+    io::IoSliceMut,
     os::fd::{AsFd, BorrowedFd, OwnedFd},
     thread,
     time::{Duration, Instant},
@@ -184,16 +184,23 @@ pub(crate) fn receive_all(
     Ok(())
 }
 
-/// Sends all of `from`, in order.
-pub(crate) fn send_all(
+/// Runs the non-blocking `write` until it has sent `len` bytes. Its argument is the number of bytes sent so far.
+pub(crate) fn send_with(
     fd: BorrowedFd<'_>,
-    from: &mut [IoSlice<'_>],
+    len: usize,
     bounds: &impl Bounds,
+    mut write: impl FnMut(usize) -> Result<io::Result<usize>, TransferError>,
 ) -> Result<(), TransferError> {
-    let mut left = from;
-    while !left.is_empty() {
-        let moved = patient(fd, PollFlags::OUT, bounds, || io::writev(fd, left))?;
-        IoSlice::advance_slices(&mut left, moved);
+    let mut sent = 0;
+    while sent < len {
+        let mut failure = None;
+        let moved = patient(fd, PollFlags::OUT, bounds, || {
+            write(sent).unwrap_or_else(|error| {
+                failure = Some(error);
+                Err(Errno::CANCELED)
+            })
+        });
+        sent += failure.map_or(moved, Err)?;
         bounds.halted()?;
     }
     Ok(())

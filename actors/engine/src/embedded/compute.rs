@@ -167,7 +167,9 @@ impl Turn<'_> {
     }
 
     /// Runs `job` once for every task index below `tasks`, each on some thread; returns when all are done.
-    pub(super) fn run(&self, tasks: usize, job: &Job<'_>) -> Result<(), TaskPanicked> {
+    ///
+    /// Takes `&mut self` because the pool has one job slot: a nested or concurrent call would leave it dangling.
+    pub(super) fn run(&mut self, tasks: usize, job: &Job<'_>) -> Result<(), TaskPanicked> {
         let shared = &*self.pool.shared;
         shared.jobs_started.fetch_add(1, Ordering::Relaxed);
         report_progress();
@@ -175,7 +177,7 @@ impl Turn<'_> {
             let all = || (0..tasks).for_each(|task| job(0, task));
             return catch_unwind(AssertUnwindSafe(all)).map_err(|_| TaskPanicked);
         }
-        debug_assert!(tasks < u32::MAX as usize / 2, "a job has fewer tasks than half a word counts");
+        assert!(tasks < u32::MAX as usize / 2, "a job has fewer tasks than half a word counts");
         shared.finished.store(0, Ordering::Relaxed);
         shared.panicked.store(false, Ordering::Relaxed);
         let address: *const &Job<'_> = &job;
@@ -258,7 +260,7 @@ mod tests {
         let waiting = Heartbeat::default();
         running.attach_to_current_thread();
         thread::scope(|scope| {
-            let turn = pool.turn();
+            let mut turn = pool.turn();
             scope.spawn(|| {
                 waiting.attach_to_current_thread();
                 drop(pool.turn());
@@ -283,8 +285,8 @@ mod tests {
     fn every_task_runs_once_whatever_the_width() {
         for width in [1, 2, 5] {
             let pool = Pool::new(width);
-            let turn = pool.turn();
-            for round in 0..300usize {
+            let mut turn = pool.turn();
+            for round in 0..if cfg!(miri) { 20 } else { 300usize } {
                 let tasks = round % 17;
                 let counts: Vec<AtomicUsize> = (0..tasks).map(|_| AtomicUsize::new(0)).collect();
                 turn.run(tasks, &|_, task| {
@@ -299,7 +301,7 @@ mod tests {
     #[test]
     fn a_panicking_task_ends_its_job_and_nothing_else() {
         let pool = Pool::new(2);
-        let turn = pool.turn();
+        let mut turn = pool.turn();
         let job = |_: usize, task: usize| assert!(task != 3, "task 3 fails by intent");
         assert_eq!(turn.run(8, &job), Err(TaskPanicked));
         assert_eq!(turn.run(3, &job), Ok(()));
@@ -313,7 +315,7 @@ mod tests {
             for _ in 0..4 {
                 scope.spawn(|| {
                     for _ in 0..50 {
-                        let turn = pool.turn();
+                        let mut turn = pool.turn();
                         let before = total.load(Ordering::Relaxed);
                         turn.run(4, &|_, _| {
                             total.fetch_add(1, Ordering::Relaxed);

@@ -149,10 +149,13 @@ impl Backend for CpuBackend {
         let model = &*self.model;
         let (hidden, vocab) = (model.config.hidden, model.config.vocab);
         let pool = model.pool.current();
-        let pass = Pass { model, turn: pool.turn(), batch, workers: &self.workers, products: &self.products };
+        let _blocks =
+            self.cache.lock(&batch.items).map_err(|error| step_error(format!("failed to lock KV blocks: {error}")))?;
+        let mut pass = Pass { model, turn: pool.turn(), batch, workers: &self.workers, products: &self.products };
         self.finals.clear();
         for chunk in columns.chunks(CHUNK_TOKENS) {
-            pass.chunk(chunk, &mut self.buffers, &mut self.cache)?;
+            // SAFETY: `_blocks` locks the blocks of this batch.
+            unsafe { pass.chunk(chunk, &mut self.buffers, &mut self.cache) }?;
             for (column, x) in chunk.iter().zip(self.buffers.x.chunks_exact(hidden)) {
                 if column.wants_logits {
                     self.finals.extend_from_slice(x);

@@ -2,18 +2,17 @@
 //!
 //! One block holds 16 tokens of all layers: for each layer and key-value head the keys as `[dim][16]` (16 tokens
 //! are one register when scores are computed), then the values as `[16][dim]`; f16, little endian.
-//! Called by the forward pass; the memory is a region that transports read and write besides, each its own blocks: the
-//! pool's states say whose a block is. So no reference to more than one block's numbers is ever made here.
+//! Transports access the same region, so a step locks the blocks it uses ([`KvStore::lock`]).
 //! Never: hands out or frees a block; that is the pool's.
 //! Bounds: one allocation of `slots` blocks, backed by the system as it is first written.
 
 use starling_kv::{
     layout::{KvDtype, KvLayout, KvOrder},
-    transport::Region,
+    transport::{Region, RegionGuard, TransferError},
 };
 
 use super::{config::LlamaConfig, kernels::generic::KEYS};
-use crate::backend::BlockSlot;
+use crate::backend::{BatchItem, BlockSlot};
 
 /// Tokens of a block.
 pub(super) const BLOCK_TOKENS: usize = KEYS;
@@ -104,15 +103,34 @@ impl KvStore {
         self.region.as_ref()
     }
 
+    /// Write-locks the blocks that receive the tokens of `items` and read-locks their prefixes. Fails if two items
+    /// write the same block. An empty store has nothing to lock.
+    pub(super) fn lock(&self, items: &[BatchItem<'_>]) -> Result<Option<RegionGuard>, TransferError> {
+        let bytes = self.shape.block_bytes() as u64;
+        let range = |slot: &BlockSlot| u64::from(slot.0) * bytes..(u64::from(slot.0) + 1) * bytes;
+        let mut reads = Vec::new();
+        let mut writes = Vec::new();
+        for item in items {
+            let used = &item.blocks[..(item.start + item.tokens.len()).div_ceil(BLOCK_TOKENS)];
+            let (prefix, written) = used.split_at(item.start / BLOCK_TOKENS);
+            reads.extend(prefix.iter().map(range));
+            writes.extend(written.iter().map(range));
+        }
+        self.region.as_ref().map(|region| region.lock(reads, writes)).transpose()
+    }
+
     /// Keys `[dim][16]` and values `[16][dim]` of one head in one layer of block `slot`.
-    pub(super) fn head(&self, slot: BlockSlot, layer: usize, head: usize) -> (&[u16], &[u16]) {
+    ///
+    /// # Safety
+    /// While the slices live, the block is [locked](KvStore::lock) and no [`KvWriter`] writes to it.
+    pub(super) unsafe fn head(&self, slot: BlockSlot, layer: usize, head: usize) -> (&[u16], &[u16]) {
         let (at, part) = (self.shape.at(slot, layer, head), self.shape.part());
         let bytes = (4 * part) as u64;
         let Some(first) = self.region.as_ref().and_then(|region| region.at(2 * at as u64, bytes)) else {
             return (&[], &[]);
         };
         // SAFETY: the region is page-aligned and `at` counts u16; `bytes` bytes from there on lie inside, and any bits are
-        // a valid u16. The block is read or filled by a sequence of this engine, so no transport writes to it.
+        // a valid u16. The caller excludes writers.
         unsafe { std::slice::from_raw_parts(first.cast::<u16>().cast_const(), 2 * part) }.split_at(part)
     }
 
@@ -142,7 +160,7 @@ impl KvWriter {
     /// Stores key and value rows (`heads * dim` each) of token `offset` (0 to 15) of block `slot` in one layer.
     ///
     /// # Safety
-    /// The store is alive, and no other thread reads or writes this token.
+    /// The block is [write-locked](KvStore::lock), and no other thread reads or writes this token.
     pub(super) unsafe fn put(&self, slot: BlockSlot, layer: usize, offset: usize, rows: (&[f32], &[f32])) {
         let (dim, part) = (self.shape.dim, self.shape.part());
         let width = self.shape.heads * dim;
@@ -163,5 +181,20 @@ impl KvWriter {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn items_may_share_a_prefix_but_not_a_written_block() {
+        let store = KvStore::new(KvShape { layers: 1, heads: 1, dim: 16 }, 3).unwrap();
+        let item = |blocks| BatchItem { tokens: &[1], start: BLOCK_TOKENS, blocks, wants_logits: false };
+        let first = [BlockSlot(0), BlockSlot(1)];
+        let second = [BlockSlot(0), BlockSlot(2)];
+        drop(store.lock(&[item(&first), item(&second)]).unwrap());
+        assert!(matches!(store.lock(&[item(&first), item(&first)]), Err(TransferError::Unsupported(_))));
     }
 }

@@ -79,7 +79,7 @@ impl Product<'_> {
     /// `[panel][column][row]` sums; it is called once for every unit and tile, on any thread.
     pub(super) fn run(
         &self,
-        turn: &Turn<'_>,
+        turn: &mut Turn<'_>,
         unit: usize,
         sink: &(impl Fn(usize, usize, &[f32]) + Sync),
     ) -> Result<(), EngineError> {

@@ -176,7 +176,7 @@ impl EmbeddedModel {
         let kernels = Kernels::choose(options.kernel).map_err(LoadError::Options)?;
         let pool = Pool::new(options.threads);
         let mut heard = |share| progress(Progress { stage: "repacking", share });
-        let weights = weights::load(&*opened.tensors, &opened.config, &pool.turn(), &mut heard)
+        let weights = weights::load(&*opened.tensors, &opened.config, &mut pool.turn(), &mut heard)
             .map_err(|reason| LoadError::Malformed { path: path.clone(), reason })?;
         files.ensure_unchanged()?;
         let id = options.served_name.clone().map_or_else(|| suggested_name(&path), Ok)?;

@@ -53,10 +53,24 @@ fn tiles(chunk: &[Column], most: usize, out: &mut Vec<Tile>) {
     }
 }
 
-impl Pass<'_> {
+/// Runs `f` for each column, on several threads when there are enough of them.
+fn each_column(turn: &mut Turn<'_>, count: usize, f: &(dyn Fn(usize) + Sync)) -> Result<(), EngineError> {
+    if count < COLUMNS_PARALLEL || turn.width() == 1 {
+        (0..count).for_each(f);
+        return Ok(());
+    }
+    let share = count.div_ceil(turn.width() * 4);
+    let run = |_: usize, task: usize| (task * share..((task + 1) * share).min(count)).for_each(f);
+    turn.run(count.div_ceil(share), &run).map_err(step_error)
+}
+
+impl<'a> Pass<'a> {
     /// Computes one chunk: keys and values into the cache, the residual stream into `buffers.x`.
-    pub(super) fn chunk(
-        &self,
+    ///
+    /// # Safety
+    /// The caller holds [`KvStore::lock`] for the batch.
+    pub(super) unsafe fn chunk(
+        &mut self,
         chunk: &[Column],
         buffers: &mut Buffers,
         cache: &mut KvStore,
@@ -92,21 +106,10 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Runs `f` for each column, on several threads when there are enough of them.
-    fn each_column(&self, count: usize, f: &(dyn Fn(usize) + Sync)) -> Result<(), EngineError> {
-        if count < COLUMNS_PARALLEL || self.turn.width() == 1 {
-            (0..count).for_each(f);
-            return Ok(());
-        }
-        let share = count.div_ceil(self.turn.width() * 4);
-        let run = |_: usize, task: usize| (task * share..((task + 1) * share).min(count)).for_each(f);
-        self.turn.run(count.div_ceil(share), &run).map_err(step_error)
-    }
-
-    fn embed(&self, chunk: &[Column], x: &mut [f32]) -> Result<(), EngineError> {
+    fn embed(&mut self, chunk: &[Column], x: &mut [f32]) -> Result<(), EngineError> {
         let (weights, hidden) = (&self.model.weights, self.model.config.hidden);
         let rows = Rows::new(x, hidden);
-        self.each_column(chunk.len(), &|column| {
+        each_column(&mut self.turn, chunk.len(), &|column| {
             // SAFETY: each column is written by one task.
             let out = unsafe { rows.part(column, 0, hidden) };
             weights.arena.row(&weights.embedding, chunk[column].token as usize, out);
@@ -114,22 +117,22 @@ impl Pass<'_> {
     }
 
     /// Quantizes each row of `rows`, `width` wide, into a column.
-    fn quantized(&self, rows: &[f32], width: usize, out: &mut Columns) -> Result<(), EngineError> {
+    fn quantized(&mut self, rows: &[f32], width: usize, out: &mut Columns) -> Result<(), EngineError> {
         out.resize(rows.len() / width, width / BLOCK);
         let columns = ColumnsOut::new(out);
-        self.each_column(out.count, &|column| {
+        each_column(&mut self.turn, out.count, &|column| {
             // SAFETY: each column is written by one task, and `out` is borrowed until they are done.
             unsafe { self.model.kernels.quantize(&rows[column * width..][..width], &columns, 0, column) }
         })
     }
 
     /// Norms each row of `x` and quantizes it into a column.
-    pub(super) fn normalized(&self, x: &[f32], weight: &[f32], out: &mut Columns) -> Result<(), EngineError> {
+    pub(super) fn normalized(&mut self, x: &[f32], weight: &[f32], out: &mut Columns) -> Result<(), EngineError> {
         let (kernels, hidden) = (&self.model.kernels, self.model.config.hidden);
         out.resize(x.len() / hidden, hidden / BLOCK);
         let columns = ColumnsOut::new(out);
         // Rows are normed in pieces that live on the stack; the sum needs the whole row first.
-        self.each_column(out.count, &|column| {
+        each_column(&mut self.turn, out.count, &|column| {
             let scale = kernels.norm_scale(&x[column * hidden..][..hidden], self.model.config.epsilon);
             let pieces = x[column * hidden..][..hidden].chunks(NORM_PIECE).zip(weight.chunks(NORM_PIECE));
             for (index, (x, weight)) in pieces.enumerate() {
@@ -144,7 +147,7 @@ impl Pass<'_> {
 
     /// Queries, keys and values of a chunk, rotated; keys and values into the cache.
     fn attention_inputs(
-        &self,
+        &mut self,
         index: usize,
         layer: &Layer,
         chunk: &[Column],
@@ -155,26 +158,26 @@ impl Pass<'_> {
         let (q, kv, dim) = (config.q_width(), config.kv_width(), config.head_dim);
         let width = q + 2 * kv;
         let rows = Rows::new(&mut buffers.qkv, width);
-        self.product(&layer.qkv, &buffers.narrow).run(&self.turn, 1, &|panel, first, acc| {
+        self.product(&layer.qkv, &buffers.narrow).run(&mut self.turn, 1, &|panel, first, acc| {
             for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
                 // SAFETY: each panel and tile of columns is one task's.
                 unsafe { rows.part(first + column, panel * PANEL_ROWS, PANEL_ROWS) }.copy_from_slice(acc);
             }
         })?;
         let writer = cache.writer();
-        self.each_column(chunk.len(), &|column| {
+        each_column(&mut self.turn, chunk.len(), &|column| {
             let place = chunk[column];
             // SAFETY: each column is one task's.
             let row = unsafe { rows.part(column, 0, width) };
             let (rotated, value) = row.split_at_mut(q + kv);
             self.model.kernels.rotate(rotated, &buffers.angles[column * dim..][..dim], dim);
             let slot = self.batch.items[place.item].blocks[place.position / BLOCK_TOKENS];
-            // SAFETY: each token is one task's, and no two items of a batch write the same block.
+            // SAFETY: each token is one task's, and the lock rejects two items that write the same block.
             unsafe { writer.put(slot, index, place.position % BLOCK_TOKENS, (&rotated[q..], value)) };
         })
     }
 
-    fn attention(&self, index: usize, buffers: &mut Buffers, cache: &KvStore) -> Result<(), EngineError> {
+    fn attention(&mut self, index: usize, buffers: &mut Buffers, cache: &KvStore) -> Result<(), EngineError> {
         let config = &self.model.config;
         let (kv_heads, group, dim) = (config.kv_heads, config.group(), config.head_dim);
         let stride = config.q_width() + 2 * config.kv_width();
@@ -185,7 +188,8 @@ impl Pass<'_> {
             // Late tiles see the most keys: they start first.
             let (tile, head) = (tiles[tiles.len() - 1 - task / kv_heads], task % kv_heads);
             let blocks = self.batch.items[tile.item].blocks;
-            let block = |i: usize| cache.head(blocks[i], index, head);
+            // SAFETY: the caller of `chunk` has locked the batch's blocks, and this phase writes none.
+            let block = |i: usize| unsafe { cache.head(blocks[i], index, head) };
             let mut worker = self.workers[worker].lock().unwrap_or_else(PoisonError::into_inner);
             let Worker { attend, out } = &mut *worker;
             out.resize(tile.tokens * width, 0.0);
@@ -200,7 +204,10 @@ impl Pass<'_> {
         self.turn.run(tiles.len() * kv_heads, &task).map_err(step_error)
     }
 
-    fn product<'a>(&'a self, matrix: &'a Matrix, columns: &'a Columns) -> Product<'a> {
+    fn product<'b>(&self, matrix: &'b Matrix, columns: &'b Columns) -> Product<'b>
+    where
+        'a: 'b,
+    {
         Product {
             kernels: &self.model.kernels,
             arena: &self.model.weights.arena,
@@ -211,9 +218,9 @@ impl Pass<'_> {
     }
 
     /// `x += matrix · columns`.
-    fn add_product(&self, matrix: &Matrix, columns: &Columns, x: &mut [f32]) -> Result<(), EngineError> {
+    fn add_product(&mut self, matrix: &Matrix, columns: &Columns, x: &mut [f32]) -> Result<(), EngineError> {
         let rows = Rows::new(x, matrix.rows);
-        self.product(matrix, columns).run(&self.turn, 1, &|panel, first, acc| {
+        self.product(matrix, columns).run(&mut self.turn, 1, &|panel, first, acc| {
             for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
                 // SAFETY: each panel and tile of columns is one task's.
                 let out = unsafe { rows.part(first + column, panel * PANEL_ROWS, PANEL_ROWS) };
@@ -223,11 +230,11 @@ impl Pass<'_> {
     }
 
     /// `silu(gate · columns) × (up · columns)`, quantized.
-    fn gated(&self, layer: &Layer, columns: &Columns, out: &mut Columns) -> Result<(), EngineError> {
+    fn gated(&mut self, layer: &Layer, columns: &Columns, out: &mut Columns) -> Result<(), EngineError> {
         let kernels = &self.model.kernels;
         out.resize(columns.count, self.model.config.ffn / BLOCK);
         let outputs = ColumnsOut::new(out);
-        self.product(&layer.gate_up, columns).run(&self.turn, GATE_UNIT, &|panel, first, acc| {
+        self.product(&layer.gate_up, columns).run(&mut self.turn, GATE_UNIT, &|panel, first, acc| {
             let count = acc.len() / (GATE_UNIT * PANEL_ROWS);
             for column in 0..count {
                 let part = |i: usize| &acc[(i * count + column) * PANEL_ROWS..][..PANEL_ROWS];
@@ -243,11 +250,11 @@ impl Pass<'_> {
         })
     }
 
-    pub(super) fn logits(&self, columns: &Columns, logits: &mut [f32]) -> Result<(), EngineError> {
+    pub(super) fn logits(&mut self, columns: &Columns, logits: &mut [f32]) -> Result<(), EngineError> {
         let output = self.model.weights.output();
         let vocab = output.rows;
         let rows = Rows::new(logits, vocab);
-        self.product(output, columns).run(&self.turn, 1, &|panel, first, acc| {
+        self.product(output, columns).run(&mut self.turn, 1, &|panel, first, acc| {
             // The last panel may reach past the vocabulary.
             let len = PANEL_ROWS.min(vocab - panel * PANEL_ROWS);
             for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {

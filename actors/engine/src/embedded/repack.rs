@@ -191,7 +191,7 @@ impl<'a> Packer<'a> {
     }
 
     /// Repacks everything on the pool; `progress` hears the share done.
-    pub(super) fn pack(self, turn: &Turn<'_>, progress: &mut dyn FnMut(f32)) -> Result<Arena, String> {
+    pub(super) fn pack(self, turn: &mut Turn<'_>, progress: &mut dyn FnMut(f32)) -> Result<Arena, String> {
         let mut map = MmapMut::map_anon(self.bytes.max(1)).map_err(|e| format!("no memory for the weights: {e}"))?;
         #[cfg(target_os = "linux")]
         if let Err(error) = map.advise(memmap2::Advice::HugePage) {

@@ -120,7 +120,7 @@ impl<'a> Finder<'a> {
 pub(super) fn load(
     tensors: &dyn Tensors,
     config: &LlamaConfig,
-    turn: &Turn<'_>,
+    turn: &mut Turn<'_>,
     progress: &mut dyn FnMut(f32),
 ) -> Result<Weights, String> {
     debug_assert!(config.hidden.is_multiple_of(PANEL_ROWS), "checked by the config");

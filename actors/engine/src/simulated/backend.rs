@@ -25,6 +25,7 @@ pub struct SimBackend {
     block_tokens: usize,
     tokens: usize,
     memory: Option<Region>,
+    scratch: Vec<u8>,
 }
 
 impl SimBackend {
@@ -33,7 +34,7 @@ impl SimBackend {
         let tokens = blocks as usize * block_tokens;
         let memory = Region::private(tokens * State::BYTES);
         let memory = memory.inspect_err(|error| tracing::error!(%error, "no memory for the states of tokens")).ok();
-        Self { language, timing, block_tokens, tokens, memory }
+        Self { language, timing, block_tokens, tokens, memory, scratch: Vec::new() }
     }
 
     /// Where a position of a sequence is in memory.
@@ -50,10 +51,6 @@ impl SimBackend {
         Some(State::from_bytes(&bytes))
     }
 
-    fn keep(&self, at: usize, state: State) -> Option<()> {
-        self.memory.as_ref()?.write((at * State::BYTES) as u64, &state.to_bytes())
-    }
-
     fn run(&mut self, item: &BatchItem<'_>) -> Result<State, EngineError> {
         let mut state = match item.start.checked_sub(1) {
             None => State::default(),
@@ -62,10 +59,23 @@ impl SimBackend {
         if item.start > 0 && state.digest == 0 {
             return Err(EngineError::Step(format!("position {} was never computed", item.start - 1)));
         }
-        for (offset, token) in item.tokens.iter().enumerate() {
-            state = self.language.after(state, *token);
-            let at = self.place(item, item.start + offset)?;
-            self.keep(at, state).ok_or_else(|| EngineError::Step(format!("no memory for position {at}")))?;
+        // One write per block, because each write takes the region's lock.
+        let mut position = item.start;
+        let mut remaining = item.tokens;
+        while !remaining.is_empty() {
+            let (tokens, rest) =
+                remaining.split_at(remaining.len().min(self.block_tokens - position % self.block_tokens));
+            self.scratch.clear();
+            for token in tokens {
+                state = self.language.after(state, *token);
+                self.scratch.extend_from_slice(&state.to_bytes());
+            }
+            let at = self.place(item, position)?;
+            let written =
+                self.memory.as_ref().and_then(|memory| memory.write((at * State::BYTES) as u64, &self.scratch));
+            written.ok_or_else(|| EngineError::Step(format!("no memory for position {at}")))?;
+            position += tokens.len();
+            remaining = rest;
         }
         Ok(state)
     }

@@ -22,7 +22,8 @@ const STREAM_BYTES: usize = 4096;
 /// thread is told.
 ///
 /// # Safety
-/// `from` has `len` readable bytes and `to` has `len` writable ones.
+/// `from` has `len` readable bytes and `to` has `len` writable ones. The caller has exclusive access to `to`, and no other
+/// thread of this process writes through `from`. No reference to `from` is created, so it may be another process's memory.
 pub(crate) unsafe fn page(from: *const u8, to: *mut u8, len: usize, sum: bool) -> u64 {
     let apart = (from as usize).abs_diff(to as usize) >= len;
     #[cfg(target_arch = "x86_64")]
@@ -37,13 +38,13 @@ pub(crate) unsafe fn page(from: *const u8, to: *mut u8, len: usize, sum: bool) -
         // SAFETY: the caller's promise.
         unsafe { ptr::copy(from, to, len) };
     }
-    // SAFETY: the caller's promise. Others may write these bytes meanwhile; then the sum is of no use, and no more.
+    // SAFETY: the caller has exclusive access to `to`.
     if sum { page_sum(unsafe { std::slice::from_raw_parts(to, len) }) } else { 0 }
 }
 
 /// Makes what [`page`] stored visible before what is stored next.
 pub(crate) fn fence() {
-    #[cfg(target_arch = "x86_64")]
+    #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: every x86-64 CPU has it.
     unsafe {
         std::arch::x86_64::_mm_sfence();

@@ -145,10 +145,12 @@ pub(super) unsafe fn copy<const SUM: bool>(from: *const u8, to: *mut u8, len: us
     unsafe {
         lanes = stripes::<SUM>(lanes, from.add(at), to.add(at), rest);
         let tail = at + rest * STRIPE;
-        std::ptr::copy_nonoverlapping(from.add(tail), to.add(tail), len - tail);
+        // Read the last stripe once, so the hash covers the bytes that are stored even if a peer changes the source.
+        let last = from.add(len - STRIPE).cast::<[u8; STRIPE]>().read();
+        std::ptr::copy_nonoverlapping(last.as_ptr().add(STRIPE - (len - tail)), to.add(tail), len - tail);
         if !SUM {
             return 0;
         }
-        finish(stripe(lanes, load(from.add(len - STRIPE)), 121), len)
+        finish(stripe(lanes, load(last.as_ptr()), 121), len)
     }
 }

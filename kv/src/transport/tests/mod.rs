@@ -1,6 +1,7 @@
 //! Shell: Every transport through one suite: with a peer in this process for `mem`, in another one for the rest.
 
 mod grants;
+mod memory;
 mod peer;
 mod wire;
 
@@ -12,7 +13,7 @@ use std::{
 
 use rustix::process::Signal;
 
-use self::peer::{Peer, REGION_BYTES, Way, fabric, fabric_for, pattern, token};
+use self::peer::{Peer, REGION_BYTES, SPARSE_BYTES, Way, fabric, fabric_for, pattern, token};
 use super::*;
 
 const PAGE: usize = 16 << 10;
@@ -30,10 +31,18 @@ fn sums(bytes: &[u8], pages: &[Page], offset: impl Fn(&Page) -> u64) -> Vec<u64>
     pages.iter().map(|page| page_sum(&bytes[at(page)])).collect()
 }
 
-/// A batch that takes long enough to be disturbed: pages over and over, several GiB.
+/// A batch that takes long enough to be disturbed: one source page copied to 4,000 destinations.
 fn endless(local: &Region, descriptor: &Descriptor, direction: Direction, grant: GrantToken) -> Batch {
-    let page = Page { local: 0, remote: 0, len: REGION_BYTES as u32 / 2 };
-    Batch::new(direction, local, descriptor.region, vec![page; 4_000], grant).within(Duration::from_secs(60))
+    let len = 1 << 20;
+    let page = |index: u64| {
+        let destination = REGION_BYTES as u64 + index * u64::from(len);
+        match direction {
+            Direction::Pull => Page { local: destination, remote: 0, len },
+            Direction::Push => Page { local: 0, remote: destination, len },
+        }
+    };
+    Batch::new(direction, local, descriptor.region, (0..4_000).map(page).collect(), grant)
+        .within(Duration::from_secs(60))
 }
 
 struct Bench {
@@ -45,13 +54,12 @@ struct Bench {
 }
 
 impl Bench {
-    /// `None` where this machine has no such transport.
-    fn new(way: Way) -> Option<Self> {
-        let fabric = fabric_for(1, way)?;
+    fn new(way: Way) -> Self {
+        let fabric = fabric_for(1, way);
         let peer = Peer::start(way);
         let session = fabric.connect(&peer.descriptor, way.kind).expect("a session");
-        let local = Region::shared("local", REGION_BYTES).expect("memory");
-        Some(Self { way, fabric, peer, session, local })
+        let local = Region::shared("local", SPARSE_BYTES).expect("memory");
+        Self { way, fabric, peer, session, local }
     }
 
     fn batch(&self, direction: Direction, pages: Vec<Page>, grant: u8) -> Batch {
@@ -70,9 +78,9 @@ impl Bench {
 }
 
 fn round_trip(way: Way) {
-    let Some(mut bench) = Bench::new(way) else { return };
+    let mut bench = Bench::new(way);
     bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant("push", 2, 0..REGION_BYTES, LONG);
+    bench.peer.grant("push", 2, 0..SPARSE_BYTES, LONG);
     let there = pattern(7, REGION_BYTES);
     let pages = scattered(PAGES);
     let promised =
@@ -109,7 +117,7 @@ fn round_trip(way: Way) {
 }
 
 fn refusals(way: Way) {
-    let Some(mut bench) = Bench::new(way) else { return };
+    let mut bench = Bench::new(way);
     bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
     bench.peer.grant("pull", 3, PAGE..4 * PAGE, LONG);
     bench.peer.grant("pull", 4, 0..REGION_BYTES, 0);
@@ -119,7 +127,7 @@ fn refusals(way: Way) {
         (
             3,
             Direction::Pull,
-            vec![page(PAGE as u64, whole), page(PAGE as u64 - 1, whole)],
+            vec![page(PAGE as u64, whole), Page { local: PAGE as u64, ..page(PAGE as u64 - 1, whole) }],
             Refusal::NotGranted { page: 1 },
         ),
         (3, Direction::Pull, vec![page(3 * PAGE as u64, whole + 1)], Refusal::NotGranted { page: 0 }),
@@ -134,7 +142,7 @@ fn refusals(way: Way) {
         assert_eq!(outcome, Err(TransferError::Refused(refusal)), "{refusal}");
         bench.pulls();
     }
-    let outside = vec![page(0, 1), Page { local: REGION_BYTES as u64, remote: 0, len: 1 }];
+    let outside = vec![page(0, 1), Page { local: SPARSE_BYTES as u64, remote: 0, len: 1 }];
     let outcome = bench.session.post(bench.batch(Direction::Pull, outside, 1)).wait();
     assert_eq!(outcome, Err(TransferError::OutOfBounds { page: 1 }));
     bench.peer.unused(&[3]);
@@ -144,9 +152,9 @@ fn refusals(way: Way) {
 }
 
 fn flipped(way: Way) {
-    let Some(mut bench) = Bench::new(way) else { return };
+    let mut bench = Bench::new(way);
     bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant("push", 2, 0..REGION_BYTES, LONG);
+    bench.peer.grant("push", 2, 0..SPARSE_BYTES, LONG);
     let pages = scattered(100);
     let there = pattern(7, REGION_BYTES);
     let mut wrong = sums(&there, &pages, |page| page.remote);
@@ -175,9 +183,9 @@ fn running(transfer: &Transfer) {
 }
 
 fn killed(way: Way, direction: Direction) {
-    let Some(mut bench) = Bench::new(way) else { return };
+    let mut bench = Bench::new(way);
     let (word, grant) = if direction == Direction::Pull { ("pull", 1) } else { ("push", 2) };
-    bench.peer.grant(word, grant, 0..REGION_BYTES, LONG);
+    bench.peer.grant(word, grant, 0..SPARSE_BYTES, LONG);
     let transfer = bench.session.post(endless(&bench.local, &bench.peer.descriptor, direction, token(grant)));
     if direction == Direction::Pull {
         running(&transfer);
@@ -197,7 +205,7 @@ fn killed(way: Way, direction: Direction) {
 
 /// The other side of it: whoever takes may die in the middle, and the owner serves on.
 fn outlasted(way: Way) {
-    let Some(mut bench) = Bench::new(way) else { return };
+    let mut bench = Bench::new(way);
     bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
     for _ in 0..3 {
         peer::kill_a_taker(way, &bench.peer.descriptor);
@@ -207,7 +215,7 @@ fn outlasted(way: Way) {
 }
 
 fn frozen(way: Way) {
-    let Some(mut bench) = Bench::new(way) else { return };
+    let mut bench = Bench::new(way);
     bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
     bench.pulls();
     bench.peer.freeze();
@@ -218,9 +226,9 @@ fn frozen(way: Way) {
 }
 
 fn cancelled(way: Way) {
-    let Some(mut bench) = Bench::new(way) else { return };
+    let mut bench = Bench::new(way);
     bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant("push", 2, 0..REGION_BYTES, LONG);
+    bench.peer.grant("push", 2, 0..SPARSE_BYTES, LONG);
     for (direction, grant) in [(Direction::Pull, 1), (Direction::Push, 2)] {
         bench.local.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
         let held = Arc::new(());
@@ -252,14 +260,38 @@ fn cancelled(way: Way) {
 
 /// XFR-03: a lease that ends while the transfer runs.
 fn outlived(way: Way, direction: Direction) {
-    let Some(mut bench) = Bench::new(way) else { return };
+    let mut bench = Bench::new(way);
     let word = if direction == Direction::Pull { "pull" } else { "push" };
     bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
-    bench.peer.grant(word, 5, 0..REGION_BYTES, 150);
+    bench.peer.grant(word, 5, 0..SPARSE_BYTES, 150);
     bench.local.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
-    // Some hundred milliseconds at 100 GB/s.
+    // Faulting in 4 GB takes much longer than the lease.
     let transfer = bench.session.post(endless(&bench.local, &bench.peer.descriptor, direction, token(5)));
     assert_eq!(transfer.wait(), Err(TransferError::Refused(Refusal::Expired)));
+    bench.pulls();
+}
+
+fn overlapping(way: Way) {
+    let mut bench = Bench::new(way);
+    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
+    bench.peer.grant("push", 2, 0..REGION_BYTES, LONG);
+    let pages = vec![Page { local: 99, remote: 99, len: 100 }, Page { local: 0, remote: 0, len: 100 }];
+    for (direction, grant) in [(Direction::Pull, 1), (Direction::Push, 2)] {
+        let outcome = bench.session.post(bench.batch(direction, pages.clone(), grant)).wait();
+        assert_eq!(outcome, Err(TransferError::overlap()));
+        bench.pulls();
+    }
+}
+
+fn locked(way: Way) {
+    let mut bench = Bench::new(way);
+    bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
+    let range = 0..PAGE as u64;
+    let guard = bench.local.lock(vec![range.clone()], Vec::new()).unwrap();
+    let batch = bench.batch(Direction::Pull, scattered(1), 1).within(Duration::from_millis(200));
+    assert_eq!(bench.session.post(batch).wait(), Err(TransferError::Timeout));
+    assert!(guard.bytes(&range).unwrap().iter().all(|byte| *byte == 0));
+    drop(guard);
     bench.pulls();
 }
 
@@ -277,6 +309,16 @@ macro_rules! suite {
             #[test]
             fn what_was_not_granted_is_refused() {
                 refusals(WAY);
+            }
+
+            #[test]
+            fn overlapping_destination_pages_are_rejected() {
+                overlapping(WAY);
+            }
+
+            #[test]
+            fn pull_does_not_write_borrowed_pages() {
+                locked(WAY);
             }
 
             #[test]
@@ -344,7 +386,7 @@ fn mem_moves_pages_within_a_process_and_sees_the_owner_end() {
     let (ours, theirs, remote, descriptor) = pair();
     let session = ours.choose(&descriptor).expect("a session");
     assert_eq!(session.kind(), TransportKind::Mem);
-    let local = Region::private(REGION_BYTES).expect("memory");
+    let local = Region::shared("local", SPARSE_BYTES).expect("memory");
     let pages = scattered(PAGES);
     let promised = Checksums::Pages(sums(&pattern(7, REGION_BYTES), &pages, |page| page.remote));
     let batch = Batch::new(Direction::Pull, &local, descriptor.region, pages.clone(), token(1));
@@ -363,6 +405,20 @@ fn mem_moves_pages_within_a_process_and_sees_the_owner_end() {
     assert_eq!(transfer.wait(), Err(TransferError::PeerGone));
     let after = session.post(Batch::new(Direction::Pull, &local, descriptor.region, pages, token(1))).wait();
     assert_eq!(after, Err(TransferError::PeerGone));
+}
+
+#[test]
+fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
+    use std::io::{Read, Write};
+    let (_ours, theirs, remote, descriptor) = pair();
+    let batch = endless(&remote, &descriptor, Direction::Pull, token(1));
+    let mut socket = std::net::TcpStream::connect(descriptor.socket(TransportKind::Tcp).unwrap()).unwrap();
+    socket.write_all(&super::tcp::request(proto::Op::Pull, &batch, None).encode()).unwrap();
+    socket.read_exact(&mut [0; 1024]).unwrap();
+    for _ in 0..1_000 {
+        remote.write(0, &[1; PAGE]).expect("the source is not locked");
+    }
+    assert_eq!(theirs.grants().in_flight(token(1)), 1);
 }
 
 #[test]
@@ -398,7 +454,7 @@ fn a_consumer_sees_its_pages_before_the_end_and_a_full_queue_is_busy() {
     use std::{future::Future, task};
     let (ours, _theirs, _, descriptor) = pair();
     let session = ours.connect(&descriptor, TransportKind::Mem).expect("a session");
-    let local = Region::private(REGION_BYTES).expect("memory");
+    let local = Region::shared("local", SPARSE_BYTES).expect("memory");
     let transfer = session.post(endless(&local, &descriptor, Direction::Pull, token(1)));
     struct Unpark(std::thread::Thread);
     impl task::Wake for Unpark {

@@ -10,6 +10,8 @@ use std::{
 use super::super::*;
 
 pub(super) const REGION_BYTES: usize = 8 << 20;
+/// Size of the regions that receive long transfers. Only the pages that are written use memory.
+pub(super) const SPARSE_BYTES: usize = 4 << 30;
 
 /// `len` bytes, each 4 KiB of which begin with a word of their own.
 pub(super) fn pattern(seed: u64, len: usize) -> Vec<u8> {
@@ -59,21 +61,14 @@ fn with_ucx(id: u128, lanes: Option<&str>, one_sided: bool) -> Fabric {
     Fabric::start(config).expect("the fabric starts")
 }
 
-/// A fabric that has this way; `None`, and a line in the list of what did not run, where this machine has not.
-pub(super) fn fabric_for(id: u128, way: Way) -> Option<Fabric> {
+/// A fabric with the given transport. Panics if that needs UCX and UCX is not installed.
+pub(super) fn fabric_for(id: u128, way: Way) -> Fabric {
     if way.kind != TransportKind::Ucx {
-        return Some(fabric(id));
+        return fabric(id);
     }
     let fabric = with_ucx(id, way.lanes, way.one_sided);
-    let Err(reason) = fabric.ucx() else { return Some(fabric) };
-    let test = std::thread::current().name().unwrap_or("a test").to_owned();
-    let program = std::env::current_exe().expect("own path");
-    let folder = program.ancestors().nth(3).expect("a target folder").join("tmp");
-    std::fs::create_dir_all(&folder).expect("the target folder can be written");
-    let list = std::fs::File::options().create(true).append(true).open(folder.join("skipped.txt"));
-    let line = format!("starling-kv {test}: no UCX: {reason}\n");
-    list.and_then(|mut list| list.write_all(line.as_bytes())).expect("the list can be written");
-    None
+    fabric.ucx().expect("this test needs UCX; see docs/testing.md");
+    fabric
 }
 
 /// The fabric that the test wants another process to have.
@@ -92,7 +87,7 @@ fn asked_for(id: u128) -> Fabric {
 #[ignore = "the other process of the tests of this module"]
 fn peer_process() {
     let fabric = asked_for(2);
-    let region = Region::shared("peer", REGION_BYTES).expect("memory");
+    let region = Region::shared("peer", SPARSE_BYTES).expect("memory");
     region.write(0, &pattern(7, REGION_BYTES)).expect("in bounds");
     let id = fabric.register(&region).expect("registered");
     let descriptor = fabric.describe(id, 0).expect("described");
@@ -132,7 +127,7 @@ fn taker_process() {
     let fabric = asked_for(3);
     let kind = descriptor.offers.last().expect("an offer").kind;
     let session = fabric.connect(&descriptor, kind).expect("a session");
-    let local = Region::private(REGION_BYTES).expect("memory");
+    let local = Region::shared("local", SPARSE_BYTES).expect("memory");
     let transfer = session.post(super::endless(&local, &descriptor, Direction::Pull, token(1)));
     super::running(&transfer);
     println!("\nPEER {:?}", transfer.outcome().is_none());

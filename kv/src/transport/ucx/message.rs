@@ -15,7 +15,7 @@ use super::{
         batch::{Checksums, Verifier},
         copy,
         error::{Refusal, TransferError},
-        region::Region,
+        region::{Region, RegionGuard},
         stream::PageList,
     },
     WINDOW, failed,
@@ -110,7 +110,7 @@ fn send(endpoint: &Endpoint, region: &Region, part: &Part) -> Result<Request, Tr
 
 /// What a side expects.
 struct Expected {
-    region: Region,
+    guard: RegionGuard,
     pages: Vec<(u64, u32)>,
     verifier: Verifier<'static>,
     cut: Cut,
@@ -125,11 +125,11 @@ struct Expected {
 pub(super) struct Inbox(RefCell<Option<Expected>>);
 
 impl Inbox {
-    /// Expects these pages of a region from now on.
-    pub(super) fn expect(&self, region: &Region, pages: Vec<(u64, u32)>, checksums: Checksums) {
+    /// Starts receiving into `pages`, which `guard` has write-locked.
+    pub(super) fn expect(&self, guard: RegionGuard, pages: Vec<(u64, u32)>, checksums: Checksums) {
         let verifier = Verifier::owning(checksums, pages.len());
-        let (region, cut) = (region.clone(), Cut::default());
-        *self.0.borrow_mut() = Some(Expected { region, pages, verifier, cut, open: None, good: 0, wrong: None });
+        let cut = Cut::default();
+        *self.0.borrow_mut() = Some(Expected { guard, pages, verifier, cut, open: None, good: 0, wrong: None });
     }
 
     /// Expects nothing: no page is touched any more.
@@ -164,12 +164,16 @@ impl Expected {
         if header != part.header || bytes.len() != part.len as usize {
             return Err(Refusal::Malformed.into());
         }
-        let to = self.region.at(part.at, u64::from(part.len)).ok_or(TransferError::OutOfBounds { page: part.page })?;
+        let to = self
+            .guard
+            .region()
+            .at(part.at, u64::from(part.len))
+            .ok_or(TransferError::OutOfBounds { page: part.page })?;
         let (wanted, whole) = (self.verifier.wanted(), part.ends == (true, true));
         if wanted && !whole {
             self.open.get_or_insert_with(XxHash3_64::new).write(bytes);
         }
-        // SAFETY: the range was checked against the mapping, which `region` holds; the bytes are another memory's.
+        // SAFETY: `to` is in bounds and part of a page that `guard` has write-locked; `bytes` is UCX's buffer.
         let sum = unsafe { copy::page(bytes.as_ptr(), to, bytes.len(), wanted && whole) };
         if part.ends.1 {
             let sum = self.open.take().map_or(sum, |open| open.finish());

@@ -13,6 +13,7 @@ use super::{
         error::{Refusal, TransferError},
         host::Serving,
         lane::{Job, Lane, Lanes},
+        region::RegionGuard,
         wait::{Bounds, readable},
     },
     Node, failed, local,
@@ -105,8 +106,8 @@ impl Lane for Served {
         Ok(())
     }
 
-    fn expect(&self, job: &Job<'_>) {
-        self.inbox.expect(job.region, job.pages.to_vec(), job.checksums.clone());
+    fn expect(&self, job: &Job<'_>, guard: RegionGuard) {
+        self.inbox.expect(guard, job.pages.to_vec(), job.checksums.clone());
     }
 
     fn take(&self, job: &Job<'_>) -> Result<(), TransferError> {

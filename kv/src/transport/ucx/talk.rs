@@ -47,7 +47,8 @@ impl Talk<'_> {
             false => (Op::LanePush, self.batch.checksums.clone()),
         };
         if pull {
-            self.link.inbox.expect(&self.batch.local, local.clone(), self.batch.checksums.clone());
+            let guard = self.batch.local.lock_destination(&local, || self.progress.halted()).map_err(Failed::Before)?;
+            self.link.inbox.expect(guard, local.clone(), self.batch.checksums.clone());
         }
         let outcome = self.ask(op, theirs).map_err(Failed::Before).and_then(|()| {
             let moved = if pull { self.pull() } else { self.push(&local) };

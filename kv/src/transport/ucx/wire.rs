@@ -22,6 +22,7 @@ use super::{
         grant::GrantToken,
         host::PROBE,
         proto::{self, ADDRESS_MAX, Op},
+        region::RegionGuard,
         session::Wire,
         shm::Begun,
         sockets,
@@ -126,6 +127,8 @@ impl Wire for UcxWire {
             .iter()
             .find(|(id, ..)| *id == batch.remote)
             .ok_or(TransferError::Refused(Refusal::NoRegion))?;
+        // Declared before `link`, so that after an error the pending operations end before their pages are unlocked.
+        let mut guard;
         let link = match self.link.take().filter(|link| !hung_up(link.socket.as_fd())) {
             Some(link) => link,
             None => self.dial(progress)?,
@@ -141,6 +144,11 @@ impl Wire for UcxWire {
             };
         }
         let key = link.keys.get(&batch.remote).ok_or(TransferError::Refused(Refusal::NoRegion))?;
+        let keep_waiting = || progress.halted();
+        guard = match batch.direction {
+            Direction::Pull => batch.local.lock_while(Vec::new(), batch.local_ranges(), keep_waiting)?,
+            Direction::Push => batch.local.lock_while(batch.local_ranges(), Vec::new(), keep_waiting)?,
+        };
         let promised = match batch.direction {
             Direction::Pull => Checksums::None,
             Direction::Push => batch.checksums.clone(),
@@ -151,7 +159,7 @@ impl Wire for UcxWire {
         };
         let known = self.node.memory(&batch.local);
         let mover = Mover { batch, progress, link: &link, key, base: window.base, len: *len, known: known.as_deref() };
-        mover.run(begun)?;
+        mover.run(begun, &mut guard)?;
         progress.advance(batch.pages.len());
         self.link = Some(link);
         Ok(())
@@ -171,9 +179,9 @@ struct Mover<'a> {
 }
 
 impl Mover<'_> {
-    fn run(&self, mut begun: Begun<'_>) -> Result<(), TransferError> {
+    fn run(&self, mut begun: Begun<'_>, guard: &mut RegionGuard) -> Result<(), TransferError> {
         let pages: Vec<(u64, u32)> = self.batch.pages.iter().map(|page| (page.local, page.len)).collect();
-        let mut intake = Intake::new(&self.batch.local, &pages, &self.batch.checksums);
+        let mut intake = Intake::new(guard, &pages, &self.batch.checksums);
         let mut pieces = pieces(&self.batch.pages);
         let mut under_way: VecDeque<(Segment, Request)> = VecDeque::with_capacity(WINDOW);
         let (mut pace, mut steps) = (Pace::new(), 0);
@@ -216,7 +224,7 @@ impl Mover<'_> {
         let here = page.local.checked_add(skip).and_then(|at| self.batch.local.at(at, bytes));
         let (Some(there), Some(here)) = (address, here) else { return Err(TransferError::OutOfBounds { page: index }) };
         let len = piece.bytes as usize;
-        // SAFETY: the range lies in the local region, which the batch holds; `run` of the wire returns only when the
+        // SAFETY: the range is in bounds and locked for this batch; `run` of the wire returns only when the
         // request is over or its worker is gone, and `known` is the registration of that region.
         let begun = unsafe {
             match self.batch.direction {

@@ -1,0 +1,137 @@
+//! Readers-writer lock over byte ranges.
+//!
+//! A [`Claim`] acquires all of its ranges at once, so a batch or an engine step locks once, not once per page. Two claims
+//! conflict if one writes a byte that the other reads or writes. The lock is not fair: conflicts are rare and short.
+
+use std::{
+    ops::Range,
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+/// How often a blocked thread checks for cancellation.
+const CANCEL_POLL: Duration = Duration::from_millis(5);
+
+/// A set of bytes, stored as sorted, non-empty, non-adjacent ranges.
+#[derive(Debug)]
+pub(super) struct RangeSet(Vec<Range<u64>>);
+
+impl RangeSet {
+    /// The union of `ranges`.
+    pub(super) fn union(ranges: Vec<Range<u64>>) -> Self {
+        Self::merge(ranges).0
+    }
+
+    /// The union of `ranges`, or `None` if two of them overlap.
+    pub(super) fn disjoint(ranges: Vec<Range<u64>>) -> Option<Self> {
+        let (set, overlap) = Self::merge(ranges);
+        (!overlap).then_some(set)
+    }
+
+    fn merge(mut ranges: Vec<Range<u64>>) -> (Self, bool) {
+        ranges.retain(|range| range.start < range.end);
+        ranges.sort_unstable_by_key(|range| range.start);
+        let mut overlap = false;
+        ranges.dedup_by(|next, last| {
+            overlap |= next.start < last.end;
+            let touches = next.start <= last.end;
+            if touches {
+                last.end = last.end.max(next.end);
+            }
+            touches
+        });
+        (Self(ranges), overlap)
+    }
+
+    /// Whether `range` is non-empty and entirely in the set.
+    pub(super) fn covers(&self, range: &Range<u64>) -> bool {
+        let after = self.0.partition_point(|own| own.start <= range.start);
+        after > 0 && range.start < range.end && range.end <= self.0[after - 1].end
+    }
+
+    fn overlaps(&self, range: &Range<u64>) -> bool {
+        let after = self.0.partition_point(|own| own.start < range.end);
+        after > 0 && range.start < self.0[after - 1].end
+    }
+
+    fn intersects(&self, other: &Self) -> bool {
+        if self.0.len() > other.0.len() {
+            return other.intersects(self);
+        }
+        self.0.iter().any(|range| other.overlaps(range))
+    }
+}
+
+/// The bytes that one lock holder accesses.
+#[derive(Debug)]
+pub(super) struct Claim {
+    pub(super) reads: RangeSet,
+    pub(super) writes: RangeSet,
+}
+
+impl Claim {
+    fn conflicts_with(&self, other: &Self) -> bool {
+        self.writes.intersects(&other.writes)
+            || self.writes.intersects(&other.reads)
+            || self.reads.intersects(&other.writes)
+    }
+}
+
+/// The claims currently held on one mapping.
+#[derive(Debug, Default)]
+pub(super) struct RangeLock {
+    state: Mutex<LockState>,
+    released: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct LockState {
+    held: Vec<Arc<Claim>>,
+    /// Lets an uncontended release skip the futex call.
+    waiters: usize,
+}
+
+impl RangeLock {
+    fn state(&self) -> MutexGuard<'_, LockState> {
+        // Every update is a single operation, so a panic cannot leave the state inconsistent.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Blocks until no held claim conflicts with `claim`, or until `keep_waiting` fails.
+    pub(super) fn acquire<E>(
+        &self,
+        claim: &Arc<Claim>,
+        mut keep_waiting: impl FnMut() -> Result<(), E>,
+    ) -> Result<(), E> {
+        loop {
+            let mut state = self.state();
+            if !state.held.iter().any(|held| held.conflicts_with(claim)) {
+                state.held.push(Arc::clone(claim));
+                return Ok(());
+            }
+            state.waiters += 1;
+            state = self.released.wait_timeout(state, CANCEL_POLL).unwrap_or_else(PoisonError::into_inner).0;
+            state.waiters -= 1;
+            drop(state);
+            keep_waiting()?;
+        }
+    }
+
+    pub(super) fn release(&self, claim: &Arc<Claim>) {
+        let mut state = self.state();
+        state.held.retain(|held| !Arc::ptr_eq(held, claim));
+        if state.waiters > 0 {
+            self.released.notify_all();
+        }
+    }
+
+    /// Runs a very short `access` under the table's mutex if no claim overlaps `range`. Does not allocate.
+    pub(super) fn run_if_unclaimed(&self, range: &Range<u64>, access: impl FnOnce()) -> bool {
+        let state = self.state();
+        let unclaimed = !state.held.iter().any(|held| held.writes.overlaps(range) || held.reads.overlaps(range));
+        if unclaimed {
+            access();
+        }
+        unclaimed
+    }
+}

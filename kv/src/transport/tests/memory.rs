@@ -1,0 +1,73 @@
+//! Aliasing and data-race tests for regions. They use no sockets or memfds, so Miri can run them.
+
+use std::{collections::BTreeSet, ops::Range, thread};
+
+use proptest::prelude::*;
+
+use super::super::{Region, RegionGuard, TransferError};
+
+fn try_lock(region: &Region, reads: &[Range<u64>], writes: &[Range<u64>]) -> Result<RegionGuard, TransferError> {
+    region.lock_while(reads.to_vec(), writes.to_vec(), || Err(TransferError::Timeout))
+}
+
+#[test]
+fn concurrent_reads_and_writes_never_tear() {
+    let rounds = if cfg!(miri) { 5 } else { 2_000 };
+    // One length for the inline path, one for the guard path.
+    for len in [200, 64 << 10] {
+        let region = &Region::private(len).unwrap();
+        thread::scope(|scope| {
+            for value in 1..=3 {
+                scope.spawn(move || {
+                    let source = vec![value; len];
+                    let mut seen = vec![0; len];
+                    for _ in 0..rounds {
+                        region.write(0, &source).unwrap();
+                        region.read(0, &mut seen).unwrap();
+                        assert!(seen[1..] == seen[..len - 1], "torn read of {len} bytes");
+                    }
+                });
+            }
+        });
+    }
+}
+
+#[test]
+fn guard_lends_only_locked_and_disjoint_ranges() {
+    let region = Region::private(64).unwrap();
+    let mut guard = try_lock(&region, &[0..4, 4..8], &[16..32, 60..70]).unwrap();
+    for mut slice in guard.io_slices_mut(&[24..32, 16..24]).unwrap() {
+        slice.fill(7);
+    }
+    assert_eq!(guard.bytes(&(16..32)), Some(&[7; 16][..]));
+    assert_eq!(guard.bytes(&(0..8)), Some(&[0; 8][..]));
+    assert_eq!(guard.bytes(&(0..9)), None, "not locked");
+    assert_eq!(guard.bytes(&(60..70)), None, "out of bounds");
+    assert!(guard.io_slices_mut(&[16..25, 24..32]).is_none(), "overlapping");
+    assert!(guard.io_slices_mut(&[0..8, 16..24]).is_none(), "locked for reading");
+}
+
+fn ranges() -> impl Strategy<Value = Vec<Range<u64>>> {
+    prop::collection::vec((0_u64..56, 0_u64..8).prop_map(|(at, len)| at..at + len), 0..4)
+}
+
+proptest! {
+    #[test]
+    fn lock_conflicts_match_a_per_byte_model(held in ranges(), reads in ranges(), writes in ranges()) {
+        let bytes = |ranges: &[Range<u64>]| ranges.iter().cloned().flatten().collect::<BTreeSet<_>>();
+        let disjoint = |ranges: &[Range<u64>]| ranges.iter().cloned().flatten().count() == bytes(ranges).len();
+        let region = Region::private(64).unwrap();
+        let can_write = disjoint(&writes) && bytes(&held).is_disjoint(&bytes(&writes));
+
+        let reader = try_lock(&region, &held, &[]).unwrap();
+        prop_assert_eq!(try_lock(&region, &reads, &writes).is_ok(), can_write);
+        drop(reader);
+
+        let writer = try_lock(&region, &[], &held);
+        prop_assert_eq!(writer.is_ok(), disjoint(&held));
+        if writer.is_ok() {
+            let can_read = bytes(&held).is_disjoint(&bytes(&reads));
+            prop_assert_eq!(try_lock(&region, &reads, &writes).is_ok(), can_read && can_write);
+        }
+    }
+}
