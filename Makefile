@@ -1,5 +1,5 @@
 # `make up` builds everything and starts a node; `make test` runs every test. The rest is for people who change it.
-.PHONY: up test miri model bench lint fmt doc ci help
+.PHONY: up test chaos valgrind miri model bench lint fmt doc ci help
 
 help:           ## this list
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
@@ -8,11 +8,23 @@ up:             ## build, start a node, which brings the model; ARGS="--http 0.0
 	@scripts/up.sh $(ARGS)
 
 test:           ## every test, the openai SDK included
-	@scripts/test.sh
+	@scripts/test.sh $(ARGS)
 
-miri:           ## the block pool and the layouts under Miri, about four minutes; needs `rustup +nightly component add miri rust-src`
+chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seeds, 75 s each
+	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \
+		cargo test --locked --workspace --test system -- --nocapture chaos:: || exit 1; done
+
+UNSAFE_TESTS = transport::tests::memory:: embedded::compute::
+
+valgrind:       ## KV regions, page copies and the compute pool under Memcheck
+	@scripts/need.sh valgrind
+	PROPTEST_CASES=16 cargo test --locked -p starling-kv -p starling-engine --lib \
+		--config 'target."cfg(unix)".runner = "valgrind --quiet --error-exitcode=1 --fair-sched=yes"' \
+		-- $(UNSAFE_TESTS) transport::copy::
+
+miri:           ## region locking and the compute pool under Miri; needs `rustup +nightly component add miri rust-src`
 	PROPTEST_CASES=4 MIRIFLAGS=-Zmiri-disable-isolation \
-		cargo +nightly miri test -p starling-kv --lib --target-dir target/miri -- pool:: layout::
+		cargo +nightly miri test -p starling-kv -p starling-engine --lib --target-dir target/miri -- $(UNSAFE_TESTS)
 
 model:          ## bring the default model from the Hugging Face hub and print its folder
 	@cargo run --locked --quiet --bin starling -- fetch

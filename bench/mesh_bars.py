@@ -49,9 +49,6 @@ def run(program, name, environment, limit):
         output, ok = (late.stdout or b"").decode(errors="replace"), False
     took = time.perf_counter() - begun
     failure = re.search(r"panicked at [^\n]*\n([^\n]*)", output)
-    skipped = re.search(r"skipped: [^\n]*", output)
-    if skipped:
-        raise SystemExit(f"{name}: {skipped.group(0)}")
     why = "" if ok else (failure.group(1) if failure else f"no end within {limit} s")
     print(f"{'ok' if ok else 'FAILED':<6} {took:7.1f} s  {name}  {why}", flush=True)
     if not ok:

@@ -2,6 +2,7 @@
 # Checks what a build or a test needs; installs Debian packages when that is possible, otherwise says in one line what
 # to install. Usage: need.sh cc python3 pip ...
 set -eu
+export DEBIAN_FRONTEND=noninteractive
 
 say() { printf '%s\n' "$*" >&2; }
 
@@ -30,6 +31,13 @@ for what in "$@"; do
         [ "$version" -ge 89 ] 2>/dev/null || { say "too old: $(rustc --version), needed: 1.89 or newer. Run: rustup update stable"; exit 1; }
         ;;
     cc) need 'command -v cc' build-essential 'a C compiler' ;;
+    nextest) cargo nextest --version >/dev/null 2>&1 || cargo install cargo-nextest --locked ;;
+    c++) need 'command -v c++' g++ 'a C++ compiler' ;;
+    chromium) need 'command -v chromium-headless-shell' chromium-headless-shell 'headless Chromium' ;;
+    ip) need 'command -v ip' iproute2 'the ip command' ;;
+    kill) need 'env kill -l' procps 'the kill command' ;;
+    ucx) need '/sbin/ldconfig -p | grep -F libucp.so.0' libucx0 'UCX' ;;
+    valgrind) need 'command -v valgrind' valgrind 'Valgrind' ;;
     cmake) need 'command -v cmake' cmake 'cmake' ;;
     python3) need 'command -v python3' python3 'Python 3.9 or newer' ;;
     pip) need 'python3 -m pip --version' python3-pip 'pip' ;;

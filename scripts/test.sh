@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 
 stage() { printf '\n== %s\n' "$*" >&2; }
 
-scripts/need.sh cargo cc
+scripts/need.sh cargo cc python3 kill nextest
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 binary=$target/debug/starling
 newer() {
@@ -21,38 +21,11 @@ if [ -x "$target/release/starling" ] && [ -z "$(newer)" ]; then
     echo "system tests start $binary" >&2
 fi
 
-# Tests that need a right which is not given say so here.
-skipped=$target/tmp/skipped.txt
-rm -f "$skipped"
-
 stage "build"
-if cargo nextest --version >/dev/null 2>&1; then
-    cargo nextest run --locked --workspace --no-run
-else
-    cargo build --locked -p starling --examples
-    cargo test --locked --workspace --lib --bins --tests --no-run
-fi
-
-stage "the default model"
-STARLING_TEST_MODEL=$("$binary" fetch)
-export STARLING_TEST_MODEL
-
-stage "tests"
-if cargo nextest --version >/dev/null 2>&1; then
-    cargo nextest run --locked --workspace --no-fail-fast
-else
-    cargo test --locked --workspace --lib --bins --tests --no-fail-fast
-fi
+cargo nextest run --locked --workspace --no-run
 
 stage "doc tests"
 cargo test --locked --workspace --doc --quiet
 
-stage "the openai SDK against a running node"
-python=$(scripts/venv.sh)
-"$python" tests/e2e/openai_sdk.py "$binary" "$STARLING_TEST_MODEL"
-
-stage "all tests passed"
-if [ -s "$skipped" ]; then
-    echo "$(wc -l <"$skipped") of them did not run here:" >&2
-    cat "$skipped" >&2
-fi
+stage "tests"
+exec python3 scripts/run_tests.py "$binary" "$@"

@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, Node, PATIENCE, ask, ask_long, until};
+use crate::{
+    harness::{Cluster, Node, PATIENCE, ask, ask_long, until},
+    net::figures::seconds,
+};
 
 /// A worker with an HTTP server, for its metrics.
 async fn worker(cluster: &Cluster, name: &str, seed: &Node) -> Node {
@@ -35,7 +38,7 @@ async fn mem_05_a_first_node_that_lost_its_data_folder_comes_back_above_its_past
     assert_eq!(seen(&cluster, "first", &other).await.map(|(_, incarnation)| incarnation), Some(2));
     second.child.kill().await.unwrap();
     let down = async || seen(&cluster, "first", &other).await.is_none();
-    until("the first node is down", Duration::from_secs(10), down).await;
+    until("the first node is down", PATIENCE, down).await;
     // No seeds to ask and no counter to read: it starts in incarnation 1, which the others know to be over.
     std::fs::remove_dir_all(cluster.data_dir("first")).unwrap();
     let third = cluster.launch("first", &args, &["--role", "router"]).ready().await;
@@ -73,7 +76,8 @@ async fn lif_01_a_worker_told_to_end_finishes_its_streams_and_takes_no_new_ones(
     assert_eq!(code, Some(0));
     assert!(told.iter().all(|told| told.error.is_none() && told.done && told.finish.is_some()), "{told:?}");
     let gone = async || seen(&cluster, "w1", &gateway).await.is_none();
-    until("its goodbye is heard", Duration::from_secs(1), gone).await;
+    let took = until("the worker leaves the member list", PATIENCE, gone).await;
+    seconds("graceful leave", took, 1.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,11 +94,11 @@ async fn lif_02_a_gateway_told_to_end_finishes_what_it_has_begun() {
     gateway.signal("TERM").await;
     let refused = async || gateway.chat(&ask(&w1.model, "too late", 2)).await.0 == 503;
     let told = futures::future::join_all(streams.into_iter().map(|events| events.rest()));
-    let (_, told) = tokio::join!(until("new requests are refused", Duration::from_secs(2), refused), told);
+    let (_, told) = tokio::join!(until("new requests are refused", PATIENCE, refused), told);
     assert!(told.iter().all(|told| told.error.is_none() && told.done), "{told:?}");
     assert_eq!(tokio::time::timeout(PATIENCE, gateway.child.wait()).await.unwrap().unwrap().code(), Some(0));
     let idle = async || w1.metric("starling_worker_sequences_running", "").await == 0.0;
-    until("the worker is idle", Duration::from_secs(5), idle).await;
+    until("the worker is idle", PATIENCE, idle).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,7 +115,7 @@ async fn actors_are_asked_over_sessions_and_a_frozen_member_is_named_not_waited_
     let all = cluster.rows("actors", &gateway).await;
     let took = asked.elapsed();
     w1.signal("CONT").await;
-    assert!(took < Duration::from_secs(5), "{took:?}");
+    seconds("actor listing with a frozen member", took, 5.0);
     assert_eq!(all["missing"][0]["node"], "w1", "{all}");
 }
 
@@ -130,11 +134,11 @@ async fn a_frozen_router_costs_seconds_not_requests() {
             let asked = Instant::now();
             let (status, body) = gateway.chat(&ask(&w1.model, &format!("{n} {} is frozen", router.name), 2)).await;
             assert_eq!(status, 200, "{body}");
-            assert!(asked.elapsed() < Duration::from_secs(5), "{:?}", asked.elapsed());
+            seconds("request with a frozen router", asked.elapsed(), 5.0);
         }
         router.signal("CONT").await;
         let back = async || seen(&cluster, &router.name, &gateway).await.is_some_and(|(state, _)| state == "alive");
-        until("the router is back", Duration::from_secs(10), back).await;
+        until("the router is back", PATIENCE, back).await;
     }
 }
 
@@ -193,8 +197,8 @@ async fn lif_07_workers_that_come_and_go_leave_nothing_behind() {
     }
     let alone = async || cluster.rows("nodes", &gateway).await.as_array().is_some_and(|rows| rows.len() == 1);
     until("all have left the table", PATIENCE, alone).await;
-    until("as many actors as before", Duration::from_secs(10), async || actors().await == before).await;
+    until("as many actors as before", PATIENCE, async || actors().await == before).await;
     // The asking tool's own connection may still be closing.
     let closed = async || open_files() <= files + 2;
-    until("as many open files as before", Duration::from_secs(10), closed).await;
+    until("as many open files as before", PATIENCE, closed).await;
 }

@@ -9,13 +9,15 @@ use std::{
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::{
-    harness::{Cluster, Node, PATIENCE, ask, client, until},
-    net::figures,
-};
+use crate::harness::{Cluster, Node, PATIENCE, ask, client, until};
 
-/// Debian's names for the browser without a window; `scripts/chromium.sh` brings the first.
-const BROWSERS: [&str; 3] = ["/usr/bin/chromium-headless-shell", "/usr/bin/chromium", "/usr/bin/google-chrome"];
+fn browser() -> &'static str {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    ["chromium-headless-shell", "chromium", "google-chrome"]
+        .into_iter()
+        .find(|name| std::env::split_paths(&path).any(|folder| folder.join(name).exists()))
+        .expect("this test needs Chromium; see docs/testing.md")
+}
 
 /// The page after its script has run for some (virtual) seconds, as text. `None` when it took too long.
 async fn dom(browser: &str, profile: &Path, url: &str) -> Option<String> {
@@ -71,10 +73,7 @@ async fn console_and_verb_show_the_newest_requests_from_any_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn console_in_a_browser_shows_nodes_workers_and_why() {
-    let Some(browser) = BROWSERS.into_iter().find(|path| Path::new(path).exists()) else {
-        figures::skipped("no chromium here: scripts/chromium.sh brings it");
-        return;
-    };
+    let browser = browser();
     let cluster = Cluster::new().await;
     let node = cluster.up("looked-at", &["--engine", "simulated", "--label", "zone=<b>north</b>"]).await;
     assert_eq!(node.chat(&ask(&node.model, "look at me", 4)).await.0, 200);
@@ -97,10 +96,7 @@ async fn console_in_a_browser_shows_nodes_workers_and_why() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn console_in_a_browser_asks_for_a_key_where_keys_are_set() {
-    let Some(browser) = BROWSERS.into_iter().find(|path| Path::new(path).exists()) else {
-        figures::skipped("no chromium here: scripts/chromium.sh brings it");
-        return;
-    };
+    let browser = browser();
     let cluster = Cluster::new().await;
     let keys = cluster.path().join("api-keys");
     std::fs::write(&keys, "secret-of-team-a\nsecret-that-sees scopes=view\n").unwrap();

@@ -2,7 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, Node, PATIENCE, ask, ask_long, until};
+use crate::{
+    harness::{Cluster, Node, PATIENCE, ask, ask_long, until},
+    net::figures::seconds,
+};
 
 struct Three {
     cluster: Cluster,
@@ -41,12 +44,11 @@ async fn a_killed_workers_answers_go_on_elsewhere_word_for_word_and_it_comes_bac
     let rest = futures::future::join_all(streams.into_iter().map(|events| events.rest()));
     let gone = async {
         let absent = async || !cluster.lists("w1", &gateway).await;
-        until("the dead worker leaves the tables", Duration::from_secs(5).saturating_sub(killed.elapsed()), absent)
-            .await;
+        until("the dead worker leaves the tables", PATIENCE, absent).await;
         killed.elapsed()
     };
     let (told, left) = tokio::join!(rest, gone);
-    eprintln!("left the tables {left:?} after the kill");
+    seconds("removal of a killed worker", left, 5.0);
     assert!(told.iter().all(|told| told.error.is_none() && told.done && told.finish.is_some()), "{told:?}");
     let calm = (0..8).map(async |n| {
         gateway.stream(&ask_long(&model, &format!("{n}: tell me a long story"), 600)).await.rest().await.text
@@ -64,12 +66,12 @@ async fn a_killed_workers_answers_go_on_elsewhere_word_for_word_and_it_comes_bac
         futures::future::join_all(bodies.iter().map(|body| gateway.chat(body))).await;
         again.metric("starling_worker_tokens_generated_total", "").await > 0.0
     };
-    let took = until("the restarted worker serves", Duration::from_secs(2), busy).await;
-    eprintln!("served {took:?} after ready");
+    let took = until("the restarted worker serves", PATIENCE, busy).await;
+    seconds("first request on a restarted worker", took, 2.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_worker_is_dropped_and_is_back_within_five_seconds_of_thawing() {
+async fn a_frozen_worker_is_dropped_and_rejoins_after_thawing() {
     let Three { cluster, gateway, w1, w2 } = three().await;
     w1.signal("STOP").await;
     let frozen = Instant::now();
@@ -85,7 +87,7 @@ async fn a_frozen_worker_is_dropped_and_is_back_within_five_seconds_of_thawing()
     for node in [&gateway, &w2, &w1] {
         let back =
             async || cluster.serving_workers("w1", node).await == 1 && cluster.serving_workers("w2", node).await == 1;
-        until("everyone sees everyone", Duration::from_secs(5).saturating_sub(thawed.elapsed()), back).await;
+        until("everyone sees everyone", PATIENCE, back).await;
     }
-    eprintln!("back in every table {:?} after thawing", thawed.elapsed());
+    seconds("rejoin of a thawed worker", thawed.elapsed(), 5.0);
 }

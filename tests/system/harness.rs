@@ -308,8 +308,13 @@ impl Node {
 
     /// Resident memory in KiB.
     pub(crate) fn resident_kib(&self) -> u64 {
+        self.memory_kib("VmRSS")
+    }
+
+    /// A memory field of `/proc/PID/status`, in KiB.
+    pub(crate) fn memory_kib(&self, field: &str) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid)).unwrap();
-        let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("VmRSS");
+        let line = status.lines().find(|line| line.starts_with(field)).expect(field);
         line.split_whitespace().nth(1).unwrap().parse().unwrap()
     }
 
@@ -330,7 +335,7 @@ pub(crate) async fn stream_from(url: &str, body: &Value) -> Events {
     body["stream"] = true.into();
     let response = client().post(url).json(&body).send().await.unwrap();
     assert_eq!(response.status().as_u16(), 200, "{}", response.text().await.unwrap());
-    Events { bytes: response.bytes_stream().boxed(), pending: Vec::new() }
+    Events::from(response)
 }
 
 fn tail(log: &Path) -> String {
@@ -373,6 +378,12 @@ pub(crate) fn ask_long(model: &str, text: &str, tokens: u32) -> Value {
 pub(crate) struct Events {
     bytes: futures::stream::BoxStream<'static, reqwest::Result<bytes::Bytes>>,
     pending: Vec<u8>,
+}
+
+impl From<reqwest::Response> for Events {
+    fn from(response: reqwest::Response) -> Self {
+        Self { bytes: response.bytes_stream().boxed(), pending: Vec::new() }
+    }
 }
 
 /// How a stream ended.

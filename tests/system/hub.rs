@@ -5,10 +5,7 @@ use std::path::PathBuf;
 use starling::config::DEFAULT_MODEL;
 use tokio::process::Command;
 
-use crate::{
-    harness::{Cluster, ask, model},
-    net::figures::skipped,
-};
+use crate::harness::{Cluster, ask, model};
 
 /// What the hub's own tools are told on this machine, for a command whose environment was emptied.
 fn as_told(command: &mut Command) -> &mut Command {
@@ -29,9 +26,6 @@ async fn a_name_brings_the_publishers_tokenizer_from_the_hub() {
         .await
         .unwrap();
     let error = String::from_utf8_lossy(&out.stderr);
-    if error.contains("cannot be reached") {
-        return skipped("the Hugging Face hub cannot be reached");
-    }
     assert!(out.status.success(), "{error}");
     let folder = PathBuf::from(String::from_utf8(out.stdout).unwrap().trim());
     assert!(folder.starts_with(cluster.path()) && folder.join("tokenizer.json").exists(), "{}", folder.display());
@@ -42,7 +36,7 @@ async fn a_name_brings_the_publishers_tokenizer_from_the_hub() {
 async fn a_model_in_the_cache_is_served_under_its_name_without_the_hub() {
     let folder = model();
     let cache = folder.ancestors().find(|folder| folder.join("models--HuggingFaceTB--SmolLM2-135M-Instruct").exists());
-    let Some(cache) = cache else { return skipped("STARLING_TEST_MODEL is not the default model") };
+    let cache = cache.expect("STARLING_TEST_MODEL must be the default model in a hub cache");
     let cluster = Cluster::new().await;
     let args =
         ["--engine", "embedded", "--workers", "1", "--model", DEFAULT_MODEL, "--hub-endpoint", "http://127.0.0.1:1"];

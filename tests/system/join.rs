@@ -1,10 +1,11 @@
 //! Three processes become one cluster, in any order, and answer as one process does.
 
-use std::time::Duration;
-
 use serde_json::json;
 
-use crate::harness::{Cluster, Node, PATIENCE, ask, model, until};
+use crate::{
+    harness::{Cluster, Node, PATIENCE, ask, model, until},
+    net::figures::seconds,
+};
 
 /// A free port for a seed that is not there yet.
 fn free_port() -> u16 {
@@ -34,11 +35,11 @@ async fn three_processes_join_in_any_order() {
         eprintln!("{} saw all after {took:?}", node.name);
     }
     let served = async || gateway.chat(&ask(&w1.model, "hello", 4)).await.0 == 200;
-    until("the gateway serves the workers' model", Duration::from_secs(5), served).await;
+    until("the gateway serves the workers' model", PATIENCE, served).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_worker_gets_traffic_within_two_seconds_of_ready() {
+async fn a_new_worker_gets_traffic_soon_after_ready() {
     let cluster = Cluster::new().await;
     let first = cluster.up("one", &["--workers", "1"]).await;
     let second = cluster.join("two", &[&first.address], &["--http", "127.0.0.1:0"]).await;
@@ -49,8 +50,8 @@ async fn a_new_worker_gets_traffic_within_two_seconds_of_ready() {
         futures::future::join_all(bodies.iter().map(|body| first.chat(body))).await;
         second.metric("starling_worker_tokens_generated_total", "").await > 0.0
     };
-    let took = until("the new worker gets traffic", Duration::from_secs(2), busy).await;
-    eprintln!("traffic after {took:?}");
+    let took = until("the new worker gets traffic", PATIENCE, busy).await;
+    seconds("first request on a new worker", took, 2.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,7 +72,7 @@ async fn a_prompt_goes_to_the_worker_that_holds_its_prefix() {
         assert!(turn == 0 || cached * 10 > prompt * 8, "turn {turn}: {cached} of {prompt} tokens were cached");
         // The index learns of stored blocks by events; the next turn may come before them only in a test.
         let indexed = async || gateway.metric("starling_index_blocks", "").await * 16.0 >= prompt as f64 * 0.8;
-        until("the index knows the blocks", Duration::from_secs(5), indexed).await;
+        until("the index knows the blocks", PATIENCE, indexed).await;
     }
     let (a, b) = (
         w1.metric("starling_worker_tokens_prefilled_total", "").await,

@@ -191,7 +191,7 @@ async fn node_names(cluster: &Cluster, node: &Node) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_a_roll_and_a_node_with_the_old_key_show_no_name_and_no_key_on_the_wire() {
-    let Some(lab) = Lab::new(3).await else { return };
+    let lab = Lab::new(3).await;
     lab.fabric.rules(|rules| rules.capture = true);
     let old = copy(&lab.cluster, "old");
     let egret_key = copy(&lab.cluster, "egret");

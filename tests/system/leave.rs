@@ -96,7 +96,7 @@ impl Three {
             assert_eq!(node.metric("starling_worker_tokens_recomputed_total", "").await, 0.0, "{}", node.name);
             for name in ["starling_worker_kv_blocks_pinned", "starling_transfer_tickets_open"] {
                 let at_rest = async || node.metric(name, "").await == 0.0;
-                until(name, Duration::from_secs(10), at_rest).await;
+                until(name, PATIENCE, at_rest).await;
             }
         }
     }

@@ -10,6 +10,7 @@
 mod bad_input;
 mod balance;
 mod budget;
+mod chaos;
 mod churn;
 mod cli;
 mod commanded;

@@ -32,7 +32,7 @@ async fn serves(gateway: &Node, model: &str, lasting: Duration) -> Duration {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_a_a_frozen_node_is_alive_everywhere_soon_after_it_thaws() {
-    let Some(lab) = Lab::new(5).await else { return };
+    let lab = Lab::new(5).await;
     let first = lab.start(0, "n0", &[], GATEWAY).await;
     let mut nodes = vec![first];
     for (place, name) in [(1, "n1"), (2, "n2"), (3, "n3"), (4, "n4")] {
@@ -62,7 +62,7 @@ async fn mesh_a_a_frozen_node_is_alive_everywhere_soon_after_it_thaws() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_d_a_frozen_gateways_workers_stay_and_serve() {
-    let Some(lab) = Lab::new(4).await else { return };
+    let lab = Lab::new(4).await;
     let g1 = lab.start(0, "g1", &[], GATEWAY).await;
     // The real engine: what a user would notice.
     let path = model();
@@ -78,7 +78,7 @@ async fn mesh_d_a_frozen_gateways_workers_stay_and_serve() {
     g1.signal("STOP").await;
     let freeze = lasting(12, 60);
     let slowest = serves(&g2, &w1.model, freeze).await;
-    bar("D: slowest answer of the other gateway meanwhile, s", slowest.as_secs_f64(), 5.0);
+    seconds("D: slowest answer of the other gateway meanwhile", slowest, 5.0);
     g1.signal("CONT").await;
     let names = ["g1", "g2", "w1", "w2"];
     let back = settled_for("alive everywhere", PATIENCE, HOLD, || lab.eyes.one_cluster(&all, &names)).await;
@@ -92,7 +92,7 @@ async fn mesh_d_a_frozen_gateways_workers_stay_and_serve() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_e_a_killed_node_is_down_everywhere_within_seconds() {
-    let Some(lab) = Lab::new(5).await else { return };
+    let lab = Lab::new(5).await;
     let mut nodes = vec![lab.start(0, "n0", &[], GATEWAY).await];
     for (place, name) in [(1, "n1"), (2, "n2"), (3, "n3"), (4, "n4")] {
         nodes.push(lab.start(place, name, &[0], &[]).await);

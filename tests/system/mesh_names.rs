@@ -24,7 +24,7 @@ async fn ends(node: &mut Node) -> Option<i32> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mem_07_mesh_a_second_node_of_a_living_name_is_refused_and_the_first_unharmed() {
-    let Some(lab) = Lab::new(4).await else { return };
+    let lab = Lab::new(4).await;
     let g = lab.start(0, "g", &[], GATEWAY).await;
     let w1 = lab.start(1, "w1", &[0], &[]).await;
     let all = [&g, &w1];
@@ -36,14 +36,13 @@ async fn mem_07_mesh_a_second_node_of_a_living_name_is_refused_and_the_first_unh
     assert_eq!(watch.end(), [], "the first one was alive all the time");
     let (status, body) = g.chat(&ask(&w1.model, "hello", 4)).await;
     assert_eq!(status, 200, "{body}");
-    until("the first one is told", Duration::from_secs(5), async || w1.tail().contains(&lab.place(2).ip.to_string()))
-        .await;
+    until("the first one is told", PATIENCE, async || w1.tail().contains(&lab.place(2).ip.to_string())).await;
     lab.done();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mem_07_mesh_two_living_nodes_of_one_name_are_both_told_and_one_goes_on() {
-    let Some(lab) = Lab::new(4).await else { return };
+    let lab = Lab::new(4).await;
     let g1 = lab.start(0, "g1", &[], GATEWAY).await;
     let g2 = lab.start(1, "g2", &[0], GATEWAY).await;
     let gateways = [&g1, &g2];
@@ -72,13 +71,13 @@ async fn mem_07_mesh_two_living_nodes_of_one_name_are_both_told_and_one_goes_on(
         assert_eq!(status, 200, "{body}");
     }
     let address = loser.address.clone();
-    until("the one that stays is told", Duration::from_secs(5), async || survivor.tail().contains(&address)).await;
+    until("the one that stays is told", PATIENCE, async || survivor.tail().contains(&address)).await;
     lab.done();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mem_07_mesh_two_nodes_of_one_name_started_at_once_on_two_seeds_leave_one() {
-    let Some(lab) = Lab::new(4).await else { return };
+    let lab = Lab::new(4).await;
     let g1 = lab.start(0, "g1", &[], GATEWAY).await;
     let g2 = lab.start(1, "g2", &[0], GATEWAY).await;
     settled("one cluster", PATIENCE, async || lab.eyes.one_cluster(&[&g1, &g2], &["g1", "g2"]).await).await;
@@ -112,14 +111,14 @@ async fn mem_07_mesh_two_nodes_of_one_name_started_at_once_on_two_seeds_leave_on
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mem_13_mesh_a_wildcard_bind_picks_the_address_of_its_network_or_refuses() {
-    let Some(lab) = Lab::new(3).await else { return };
+    let lab = Lab::new(3).await;
     let g = lab.start(0, "g", &[], &["--role", "router,gateway", "--bind", "0.0.0.0:7400"]).await;
     assert_eq!(g.address, lab.place(0).mesh());
     let w = lab.start(1, "w", &[0], &["--bind", "0.0.0.0:0"]).await;
     assert!(w.address.starts_with(&format!("{}:", lab.place(1).ip)), "{}", w.address);
     settled("one cluster", PATIENCE, async || lab.eyes.one_cluster(&[&g, &w], &["g", "w"]).await).await;
     let served = async || g.chat(&ask(&w.model, "hello", 4)).await.0 == 200;
-    until("it serves", Duration::from_secs(5), served).await;
+    until("it serves", PATIENCE, served).await;
     // A machine with loopback and nothing else.
     lab.unplug(2);
     for args in [vec!["--bind", "0.0.0.0:7400"], vec!["--bind", "[::]:7400"]] {
@@ -133,7 +132,7 @@ async fn mem_13_mesh_a_wildcard_bind_picks_the_address_of_its_network_or_refuses
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mem_14_mesh_a_node_behind_translated_addresses_is_reached_at_the_outer_one() {
-    let Some(lab) = Lab::new(4).await else { return };
+    let lab = Lab::new(4).await;
     let g = lab.start(0, "g", &[], GATEWAY).await;
     let outer = format!("{}:7400", lab.nat(1, 7500, 7400));
     let inner = format!("{}:7500", lab.place(1).ip);

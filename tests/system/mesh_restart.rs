@@ -47,7 +47,7 @@ async fn end(node: &mut Node) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_b_a_killed_node_started_again_is_alive_within_seconds() {
-    let Some(lab) = Lab::new(3).await else { return };
+    let lab = Lab::new(3).await;
     let [seed, mut w1, w2] = three(&lab).await;
     w1.child.kill().await.unwrap();
     let again = lab.launch(1, "w1", &[0], &[]);
@@ -62,7 +62,7 @@ async fn mesh_b_a_killed_node_started_again_is_alive_within_seconds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_b_a_node_started_again_after_it_was_declared_down_is_alive_within_seconds() {
-    let Some(lab) = Lab::new(3).await else { return };
+    let lab = Lab::new(3).await;
     let [seed, mut w1, w2] = three(&lab).await;
     w1.child.kill().await.unwrap();
     let (rest, address) = ([&seed, &w2], lab.place(1).mesh());
@@ -76,7 +76,7 @@ async fn mesh_b_a_node_started_again_after_it_was_declared_down_is_alive_within_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_c_a_node_started_before_its_seed_joins_when_the_seed_is_there() {
-    let Some(lab) = Lab::new(2).await else { return };
+    let lab = Lab::new(2).await;
     let early = lab.start(1, "early", &[0], &[]).await;
     // Long enough that tries are as rare as they become.
     tokio::time::sleep(crate::net::figures::lasting(6, 60)).await;
@@ -85,13 +85,13 @@ async fn mesh_c_a_node_started_before_its_seed_joins_when_the_seed_is_there() {
     let joined = settled_for("joined", PATIENCE, HOLD, || lab.eyes.one_cluster(&all, &["early", "seed"])).await;
     seconds("C: the seed is ready, a waiting node has joined after", joined, 3.0);
     let served = async || seed.chat(&ask(&early.model, "hello", 4)).await.0 == 200;
-    until("it serves", Duration::from_secs(5), served).await;
+    until("it serves", PATIENCE, served).await;
     lab.done();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mem_05_mesh_the_same_name_from_a_new_address_wins_within_seconds() {
-    let Some(lab) = Lab::new(4).await else { return };
+    let lab = Lab::new(4).await;
     let [seed, mut w1, w2] = three(&lab).await;
     let rest = [&seed, &w2];
     w1.child.kill().await.unwrap();
@@ -115,13 +115,13 @@ async fn mem_05_mesh_the_same_name_from_a_new_address_wins_within_seconds() {
     settled("one cluster", PATIENCE, async || lab.eyes.one_cluster(&[&seed, &w1, &w2], &["seed", "w1", "w2"]).await)
         .await;
     let served = async || seed.chat(&ask(&w1.model, "hello", 4)).await.0 == 200;
-    until("it serves", Duration::from_secs(5), served).await;
+    until("it serves", PATIENCE, served).await;
     lab.done();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mem_06_mesh_a_new_name_at_an_old_address_replaces_the_old_one() {
-    let Some(lab) = Lab::new(3).await else { return };
+    let lab = Lab::new(3).await;
     let [seed, mut w1, w2] = three(&lab).await;
     w1.child.kill().await.unwrap();
     let renamed = lab.start(1, "other", &[0], &[]).await;
@@ -134,7 +134,7 @@ async fn mem_06_mesh_a_new_name_at_an_old_address_replaces_the_old_one() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mem_16_mesh_a_node_that_left_joins_again_at_once() {
-    let Some(lab) = Lab::new(3).await else { return };
+    let lab = Lab::new(3).await;
     let [seed, mut w1, w2] = three(&lab).await;
     for past in 1..4 {
         end(&mut w1).await;
@@ -151,7 +151,7 @@ async fn mem_16_mesh_a_node_that_left_joins_again_at_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_twenty_nodes_restarted_at_once_find_each_other() {
     const COUNT: usize = 20;
-    let Some(lab) = Lab::new(COUNT).await else { return };
+    let lab = Lab::new(COUNT).await;
     let names: Vec<String> = (0..COUNT).map(|n| format!("n{n:02}")).collect();
     // Seeds that name each other and nobody first: each node is given three of them.
     let start = |place: usize| {

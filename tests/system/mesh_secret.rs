@@ -9,7 +9,7 @@ use crate::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_no_name_is_readable_on_the_wire_and_a_stranger_changes_nothing() {
-    let Some(lab) = Lab::new(4).await else { return };
+    let lab = Lab::new(4).await;
     lab.fabric.rules(|rules| rules.capture = true);
     let g = lab.start(0, "heron-gateway", &[], &["--role", "router,gateway"]).await;
     let w1 = lab.start(1, "egret-worker", &[0], &["--served-name", "ibis-model"]).await;
@@ -37,7 +37,7 @@ async fn mesh_no_name_is_readable_on_the_wire_and_a_stranger_changes_nothing() {
     };
     settled("the stranger knows itself alone", PATIENCE, told).await;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    settled("still alone", Duration::ZERO + Duration::from_secs(1), told).await;
+    settled("still alone", PATIENCE, told).await;
     assert_eq!(watch.end(), [], "nobody was disturbed");
     settled("nobody lists it", PATIENCE, || lab.eyes.one_cluster(&all, &names)).await;
     w2.signal("TERM").await;

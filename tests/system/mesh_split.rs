@@ -16,7 +16,7 @@ const HOLD: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_two_halves_serve_apart_and_become_one_again() {
-    let Some(lab) = Lab::new(6).await else { return };
+    let lab = Lab::new(6).await;
     let names = ["g1", "g2", "w1", "w2", "w3", "w4"];
     let g1 = lab.start(0, "g1", &[], GATEWAY).await;
     let w1 = lab.start(1, "w1", &[0], &[]).await;
@@ -68,7 +68,7 @@ async fn mesh_two_halves_serve_apart_and_become_one_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mem_01_03_mesh_a_node_cut_off_past_its_death_knows_it_is_alone_and_comes_back() {
-    let Some(lab) = Lab::new(3).await else { return };
+    let lab = Lab::new(3).await;
     let a = lab.start(0, "a", &[], &["--role", "router"]).await;
     let b = lab.start(1, "b", &[0], &["--role", "worker"]).await;
     let c = lab.start(2, "c", &[0], &["--role", "gateway"]).await;
@@ -80,19 +80,19 @@ async fn mem_01_03_mesh_a_node_cut_off_past_its_death_knows_it_is_alone_and_come
     let cut = Instant::now();
     settled("the cut node sees itself alone", PATIENCE, async || lab.eyes.one_cluster(&[&c], &["c"]).await).await;
     seconds("MEM-03: a cut node lists nobody else after", cut.elapsed(), 10.0);
-    until("its gateway is not ready", Duration::from_secs(5), async || health().await == 503).await;
+    until("its gateway is not ready", PATIENCE, async || health().await == 503).await;
     settled("the others are two", PATIENCE, async || lab.eyes.one_cluster(&[&a, &b], &["a", "b"]).await).await;
     tokio::time::sleep(lasting(12, 60).saturating_sub(cut.elapsed())).await;
     lab.heal();
     let whole = settled_for("one cluster", PATIENCE, HOLD, || lab.eyes.one_cluster(&all, &["a", "b", "c"])).await;
     seconds("MEM-01: one node of three cut past its death, healed: one cluster after", whole, 15.0);
-    until("the gateway is ready again", Duration::from_secs(5), async || health().await == 200).await;
+    until("the gateway is ready again", PATIENCE, async || health().await == 200).await;
     lab.done();
 }
 
 /// Ten nodes of which the last is cut one way: `mute` (nobody hears it) or deaf (it hears nobody).
 async fn one_way(mute: bool) {
-    let Some(lab) = Lab::new(10).await else { return };
+    let lab = Lab::new(10).await;
     let mut nodes = vec![lab.start(0, "n0", &[], GATEWAY).await];
     let launched: Vec<_> = (1..10).map(|place| lab.launch(place, &format!("n{place}"), &[0], &[])).collect();
     nodes.extend(futures::future::join_all(launched.into_iter().map(|launched| launched.ready())).await);

@@ -29,7 +29,7 @@ impl Failures {
 
 /// Eight nodes under loss: who is declared down, who answers, how soon a dead one is noticed.
 async fn weather(loss: f64, staying_down_max: f64) {
-    let Some(lab) = Lab::new(8).await else { return };
+    let lab = Lab::new(8).await;
     let gateway: &[&str] = &["--role", "router,gateway"];
     let mut nodes = vec![lab.start(0, "n0", &[], gateway).await];
     lab.weather(loss, Duration::from_millis(2));

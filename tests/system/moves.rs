@@ -1,7 +1,5 @@
 //! Blocks and running requests that go from one node to another: the same texts, nothing computed twice.
 
-use std::time::Duration;
-
 use futures::future::join_all;
 use serde_json::Value;
 
@@ -80,7 +78,7 @@ async fn eight_streams_of_a_drained_worker_go_on_at_another_node_and_no_token_is
         assert_eq!(node.metric("starling_worker_tokens_recomputed_total", "").await, 0.0, "{}", node.name);
         let zero = async |name: &str| {
             let at_rest = async || node.metric(name, "").await == 0.0;
-            until(name, Duration::from_secs(5), at_rest).await;
+            until(name, PATIENCE, at_rest).await;
         };
         zero("starling_worker_kv_blocks_pinned").await;
         zero("starling_transfer_tickets_open").await;

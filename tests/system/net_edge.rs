@@ -20,7 +20,7 @@ use tokio::{
 
 use crate::{
     harness::{Cluster, Node, PATIENCE, ask, ask_long, client, until},
-    net::figures::{bar, lasting},
+    net::figures::{bar, lasting, seconds},
 };
 
 /// A chat as it goes over the wire.
@@ -145,7 +145,8 @@ async fn lif_08_over_sockets_health_is_quick_beside_many_slow_readers() {
     times.sort_by(f64::total_cmp);
     // The slowest of a hundred is the scheduler's on a busy machine; the bar is for the run in full.
     bar(&format!("/health beside {count} slow readers, median, ms"), times[times.len() / 2], 100.0);
-    bar(&format!("/health beside {count} slow readers, slowest, ms"), times[times.len() - 1], 1000.0);
+    let slowest = Duration::from_secs_f64(times[times.len() - 1] / 1e3);
+    seconds(&format!("/health beside {count} slow readers, slowest"), slowest, 1.0);
     drop(readers);
     idle(&node, "all slow readers left").await;
 }

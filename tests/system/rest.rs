@@ -1,8 +1,6 @@
 //! After load everything counted is back at zero, and memory is flat.
 
-use std::time::Duration;
-
-use crate::harness::{Cluster, Node, ask, ask_long, until};
+use crate::harness::{Cluster, Node, PATIENCE, ask, ask_long, until};
 
 /// What must be zero on every node when nothing runs.
 const ZERO_AT_REST: &[&str] = &[
@@ -19,7 +17,7 @@ const ZERO_AT_REST: &[&str] = &[
 async fn at_rest(node: &Node) {
     for name in ZERO_AT_REST {
         let zero = async || node.metric(name, "").await == 0.0;
-        until(&format!("{name} of {} is 0", node.name), Duration::from_secs(10), zero).await;
+        until(&format!("{name} of {} is 0", node.name), PATIENCE, zero).await;
     }
 }
 
@@ -29,7 +27,7 @@ async fn everything_is_zero_at_rest_after_finished_cancelled_and_refused_request
     let gateway = cluster.up("gw", &["--workers", "1"]).await;
     let worker = cluster.join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"]).await;
     let served = async || cluster.serving_workers("w1", &gateway).await == 1;
-    until("the worker serves", Duration::from_secs(10), served).await;
+    until("the worker serves", PATIENCE, served).await;
     for round in 0..10 {
         let bodies: Vec<_> = (0..8).map(|n| ask(&gateway.model, &format!("{round} {n} words"), 12)).collect();
         futures::future::join_all(bodies.iter().map(|body| gateway.chat(body))).await;

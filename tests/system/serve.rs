@@ -1,7 +1,5 @@
 //! One node answers: streaming, unary, completions, models, cancel; with the simulated and with the real engine.
 
-use std::time::Duration;
-
 use serde_json::json;
 
 use crate::harness::{Cluster, PATIENCE, ask, ask_long, client, model, post, until};
@@ -55,13 +53,13 @@ async fn models_health_and_completions_answer() {
 async fn a_client_that_leaves_frees_the_worker() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
-    let mut events = node.stream(&ask_long(&node.model, "a long story", 1500)).await;
+    let mut events = node.stream(&ask_long(&node.model, "a long story", 30_000)).await;
     events.first_text().await;
     let runs = async || node.metric("starling_worker_sequences_running", "").await >= 1.0;
-    until("the sequence is counted", Duration::from_secs(2), runs).await;
+    until("the sequence is counted", PATIENCE, runs).await;
     drop(events);
     let idle = async || node.metric("starling_worker_sequences_running", "").await == 0.0;
-    let took = until("the sequence is cancelled", Duration::from_secs(2), idle).await;
+    let took = until("the sequence is cancelled", PATIENCE, idle).await;
     eprintln!("cancelled after {took:?}");
 }
 

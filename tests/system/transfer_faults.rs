@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::{
     harness::{Cluster, Node, PATIENCE, ask_long, post, until},
-    net::{figures::bar, lab::Lab},
+    net::{figures::seconds, lab::Lab},
 };
 
 /// What is zero on every process when nothing runs.
@@ -222,8 +222,8 @@ async fn faults(net: Net, kinds: &[Fault], usual: u64) {
         world.splits().await;
     }
     eprintln!("{runs} runs: {counts:?}; slowest to rest: others {:?}, disturbed {:?}", slowest[0], slowest[1]);
-    bar("transfer faults: others hold something after the answer, s", slowest[0].as_secs_f64(), LEASE.as_secs_f64());
-    bar("transfer faults: the disturbed hold something after, s", slowest[1].as_secs_f64(), LEASE.as_secs_f64());
+    seconds("transfer faults: others hold something after the answer", slowest[0], LEASE.as_secs_f64());
+    seconds("transfer faults: the disturbed hold something after", slowest[1], LEASE.as_secs_f64());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -234,6 +234,6 @@ async fn xfr_06_killed_and_stopped_at_any_moment_of_a_transfer_leaves_nothing_be
 
 #[tokio::test(flavor = "multi_thread")]
 async fn xfr_06_killed_stopped_and_cut_off_at_any_moment_of_a_transfer_leaves_nothing_behind() {
-    let Some(lab) = Lab::new(3).await else { return };
+    let lab = Lab::new(3).await;
     faults(Net::Far(lab), &[Fault::Cut, Fault::Stopped, Fault::Killed], 6).await;
 }

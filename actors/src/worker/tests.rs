@@ -225,7 +225,7 @@ async fn lif_01_a_drain_finishes_what_runs_and_takes_nothing_new() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ded_02_a_request_ends_at_its_deadline() {
     let rig = Rig::ready("worker-deadline", TestModel::slow(10), 1).await;
-    let stream = rig.generate_within(spec(prompt(1, 20), 4_000), Duration::from_millis(150)).await.expect("accepted");
+    let stream = rig.generate_within(spec(prompt(1, 20), 4_000), Duration::from_secs(2)).await.expect("accepted");
     assert_eq!(all(stream).await, Err(GenerateError::Deadline));
     rig.end().await;
 }

@@ -217,11 +217,7 @@ mod tests {
     async fn mem_13_a_socket_on_all_addresses_talks_ipv4_too() {
         let keys = Keys::from(&ClusterKey::generate());
         let (mut four, to_four) = socket("127.0.0.1:0", &keys, "four").await;
-        let Ok(probe) = StdSocket::bind("[::]:0") else {
-            println!("skipped: this machine has no IPv6");
-            return;
-        };
-        drop(probe);
+        StdSocket::bind("[::]:0").expect("this test needs IPv6; see docs/testing.md");
         let (mut all, at) = socket("[::]:0", &keys, "all").await;
         four.send(SocketAddr::from(([127, 0, 0, 1], at.port())), b"to all");
         assert_eq!(heard(&mut all).await, (to_four, b"to all".to_vec()), "as an IPv4 address");

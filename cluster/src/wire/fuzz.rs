@@ -1,4 +1,4 @@
-//! Tests with fresh seeds: as many as are asked for, or for as long as `STARLING_FUZZ_SECONDS` says.
+//! Seeds for fuzz tests: fixed by default, random for as long as `STARLING_FUZZ_SECONDS` specifies.
 //!
 //! A failing run prints its seed; `STARLING_FUZZ_SEED` runs that one alone.
 //! Shell: only in tests, which draw their seeds and look at the clock.
@@ -39,10 +39,20 @@ impl Drop for Running {
     }
 }
 
+fn number(name: &str) -> Option<u64> {
+    std::env::var_os(name).map(|value| value.to_string_lossy().parse().expect(name))
+}
+
+/// Chooses and prints the seed of a fuzz test.
+pub(crate) fn initial_seed() -> u64 {
+    let random = || number("STARLING_FUZZ_SECONDS").map(|_| rand::random::<u64>() >> 1);
+    let seed = number("STARLING_FUZZ_SEED").or_else(random).unwrap_or(1);
+    eprintln!("initial seed: {seed}");
+    seed
+}
+
 /// Runs `test` at least `runs` times and as long as the environment asks for.
-#[allow(clippy::disallowed_methods, reason = "tests have no configuration but this")]
 pub(crate) fn seeds(what: &'static str, runs: u32, mut test: impl FnMut(&mut Random)) {
-    let number = |name: &str| std::env::var(name).ok().and_then(|value| value.parse::<u64>().ok());
     let mut run = |seed: u64| {
         let _running = Running(what, seed);
         test(&mut Random(seed));
@@ -51,9 +61,10 @@ pub(crate) fn seeds(what: &'static str, runs: u32, mut test: impl FnMut(&mut Ran
         return run(seed);
     }
     let (start, limit) = (Instant::now(), Duration::from_secs(number("STARLING_FUZZ_SECONDS").unwrap_or(0)));
+    let mut seeds = Random(initial_seed());
     let mut done = 0u64;
     while done < u64::from(runs) || start.elapsed() < limit {
-        run(rand::random());
+        run(seeds.next());
         done += 1;
     }
     if !limit.is_zero() {

@@ -49,15 +49,12 @@ const SIZES: [usize; 12] = [256, 272, 512, 1008, 1024, 1040, 2048, 4096, 16_384,
 
 #[test]
 fn kernels_copy_every_byte_and_hash_as_the_host_does() {
-    if Command::new("c++").arg("--version").output().is_err() {
-        eprintln!("no c++ here: the kernels were not run on the host");
-        return;
-    }
     let folder = tempfile::tempdir().unwrap();
     let (source, program) = (folder.path().join("host.cpp"), folder.path().join("host"));
     fs::write(folder.path().join("pages.cu"), starling_cuda::SOURCE).unwrap();
     fs::write(&source, HOST).unwrap();
-    let built = Command::new("c++").args(["-O1", "-w", "-o"]).arg(&program).arg(&source).output().unwrap();
+    let built = Command::new("c++").args(["-O1", "-w", "-o"]).arg(&program).arg(&source).output();
+    let built = built.expect("this test needs a C++ compiler; see docs/testing.md");
     assert!(built.status.success(), "{}", String::from_utf8_lossy(&built.stderr));
     let ran = Command::new(&program).args(SIZES.map(|size| size.to_string())).output().unwrap();
     let expected = SIZES.iter().fold(String::new(), |mut text, size| {

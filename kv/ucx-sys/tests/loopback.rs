@@ -1,8 +1,7 @@
 //! The real library, between two contexts of this process: what is put can be got back, and a peer that is gone is an
-//! error. Where there is no UCX, one line says so.
+//! error.
 
 use std::{
-    io::Write,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -20,19 +19,9 @@ const BYTES: usize = 1 << 20;
 /// Shared memory of UCX with peers that can fail.
 const OPTIONS: &[(&str, &str)] = &[("TLS", "posix,sysv,self"), ("MM_ERROR_HANDLING", "y")];
 
-fn library() -> Option<Arc<Library>> {
+fn library() -> Arc<Library> {
     let path = std::env::var_os("STARLING_UCX_LIB").map(PathBuf::from);
-    match Library::load(path.as_deref(), true) {
-        Ok(library) => Some(library),
-        Err(error) => {
-            let test = thread::current().name().unwrap_or("a test").to_owned();
-            let list = Path::new(env!("CARGO_TARGET_TMPDIR")).join("skipped.txt");
-            let list = std::fs::File::options().create(true).append(true).open(list);
-            let line = format!("ucx-sys {test}: no UCX: {error}\n");
-            list.and_then(|mut list| list.write_all(line.as_bytes())).expect("the list can be written");
-            None
-        }
-    }
+    Library::load(path.as_deref(), true).expect("this test needs UCX; see docs/testing.md")
 }
 
 /// A peer: a thread with a worker and memory, until it is dropped.
@@ -105,7 +94,7 @@ fn local(context: &Arc<Context>) -> (Vec<u8>, Memory) {
 
 #[test]
 fn what_is_put_is_got_back() {
-    let Some(library) = library() else { return };
+    let library = library();
     assert!(library.version() >= OLDEST);
     let peer = Peer::start(&library);
     let context = Context::open(&library, OPTIONS).expect("a context");
@@ -134,7 +123,7 @@ fn what_is_put_is_got_back() {
 
 #[test]
 fn an_idle_worker_can_sleep_and_an_endpoint_closes_with_work_under_way() {
-    let Some(library) = library() else { return };
+    let library = library();
     let peer = Peer::start(&library);
     let context = Context::open(&library, OPTIONS).expect("a context");
     let (mut bytes, memory) = local(&context);

@@ -5,7 +5,6 @@ use std::{net::Ipv4Addr, path::Path, time::Duration};
 use super::{
     eyes::Eyes,
     fabric::{Fabric, Seen},
-    figures,
     namespace::{self, Namespace, ip},
     packet::Nat,
     tun,
@@ -46,16 +45,9 @@ pub(crate) struct Lab {
 }
 
 impl Lab {
-    /// A network with `places` for nodes; `None`, said in one line and counted, where that cannot be had.
-    pub(crate) async fn new(places: usize) -> Option<Self> {
-        let cluster = Cluster::new().await;
-        match Self::build(cluster, places) {
-            Ok(lab) => Some(lab),
-            Err(reason) => {
-                figures::skipped(&reason);
-                None
-            }
-        }
+    /// A network with `places` for nodes. Panics if network namespaces are unavailable.
+    pub(crate) async fn new(places: usize) -> Self {
+        Self::build(Cluster::new().await, places).expect("this test needs network namespaces; see docs/testing.md")
     }
 
     fn build(cluster: Cluster, count: usize) -> Result<Self, String> {

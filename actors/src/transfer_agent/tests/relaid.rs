@@ -212,14 +212,14 @@ async fn running_requests_move_to_a_worker_of_another_order() {
     first.end().await;
 }
 
-/// The same with the embedded engine and the real model, where it is at hand.
+/// The same with the embedded engine and the real model.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn xfr_09_the_real_models_blocks_are_converted_and_its_text_is_the_same() {
     let given = std::env::var_os("STARLING_TEST_MODEL").map(PathBuf::from);
     let cache = std::env::var_os("HOME").map(PathBuf::from).unwrap_or_default().join(".cache/huggingface/hub");
     let name = "HuggingFaceTB/SmolLM2-135M-Instruct".parse().expect("a name");
     let fetched = || HubFolder::of(&cache, &name).fetched("main");
-    let Some(path) = given.or_else(fetched).filter(|path| path.exists()) else { return };
+    let path = given.or_else(fetched).filter(|path| path.exists()).expect("the default model: run `make model`");
     let options = ModelOptions {
         kind: EngineKind::Embedded,
         path: Some(path),

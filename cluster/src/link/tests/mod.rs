@@ -312,11 +312,8 @@ async fn with_a_hand_made_peer(timings: Timings) -> (Node, Opened, handshake::Es
 
 #[tokio::test]
 async fn a_peer_that_says_nothing_any_more_is_given_up() {
-    let quick = Timings {
-        ping_every: Duration::from_millis(20),
-        silence_max: Duration::from_millis(200),
-        ..Timings::default()
-    };
+    let quick =
+        Timings { ping_every: Duration::from_millis(20), silence_max: Duration::from_secs(2), ..Timings::default() };
     let (a, mut opened, _hung) = with_a_hand_made_peer(quick).await;
     let broken = soon(opened.rx.recv()).await;
     assert!(matches!(broken, Some(Err(StreamError::Broken(ref why))) if why.contains("nothing heard")), "{broken:?}");

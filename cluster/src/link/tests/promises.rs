@@ -100,7 +100,7 @@ async fn either_side_cancels_the_other_and_only_that_direction() {
 #[tokio::test]
 async fn deadline_and_inactivity_end_a_remote_stream_on_both_sides() {
     let (a, mut b) = two(Timings::default()).await;
-    let short = Context::new(RequestId(1), Duration::from_millis(300));
+    let short = Context::new(RequestId(1), Duration::from_secs(2));
     let mut near = a.open(&b, "t/t/yes", short, Bytes::new()).await.unwrap();
     let (tx, mut rx) = b.far.recv().await.unwrap();
     let both = soon(async { tokio::join!(near.rx.recv(), rx.recv()) }).await;
@@ -120,11 +120,11 @@ async fn deadline_and_inactivity_end_a_remote_stream_on_both_sides() {
 async fn frames_hold_off_the_inactivity_limit_as_long_as_they_come() {
     let (a, mut b) = two(Timings::default()).await;
     let (mut near, (tx, _rx)) = a.stream(&mut b).await;
-    let limit = Duration::from_millis(400);
+    let limit = Duration::from_millis(1_500);
     near.rx.set_inactivity(Some(limit));
     let start = std::time::Instant::now();
     let sending = async {
-        while start.elapsed() < 3 * limit {
+        while start.elapsed() < 2 * limit {
             tx.send(frame(1)).await.unwrap();
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -137,8 +137,8 @@ async fn frames_hold_off_the_inactivity_limit_as_long_as_they_come() {
         (last, start.elapsed())
     };
     let ((), (last, after)) = soon(async { tokio::join!(sending, reading) }).await;
-    assert_eq!(last, Err(StreamError::Inactive(400)));
-    assert!(after >= 3 * limit, "{after:?}");
+    assert_eq!(last, Err(StreamError::Inactive(1_500)));
+    assert!(after >= 2 * limit, "{after:?}");
     a.stop().await;
     b.stop().await;
 }

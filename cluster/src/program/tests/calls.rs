@@ -189,7 +189,7 @@ async fn a_handler_never_outlives_its_askers_patience() {
         }
     });
     let _undecided = undecided.unwrap();
-    let limit = Duration::from_millis(300);
+    let limit = Duration::from_secs(2);
     let client = endpoint::<u32, u32>(nodes.a(), "never").client().deadline(limit);
     ready(&client, 1).await;
     let mut call = client.duplex().await.unwrap();

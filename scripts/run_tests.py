@@ -1,0 +1,159 @@
+#!/usr/bin/env python3
+"""Usage: run_tests.py BINARY [NEXTEST ARGUMENTS...]
+
+Sets up test prerequisites, then runs nextest and the OpenAI SDK test. A test fails if its prerequisite is missing, so this
+script filters such tests out and reports them as skipped. With CI set, a skip that is not listed here is a failure.
+"""
+import ctypes
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from typing import Callable, NamedTuple, Optional
+
+DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+# Prerequisites that CI may lack. Container runtimes often disable IPv6, and nothing can be installed to enable it.
+OPTIONAL_IN_CI = {"IPv6"}
+
+# The only tests that may be marked #[ignore].
+IGNORED = {
+    "peer_process": "child process of the transport tests",
+    "taker_process": "child process of the transport tests",
+    "mem_18_a_newcomer_among_500_workers_of_20_models": "manual benchmark",
+    "what_a_change_costs_at_10_000_nodes": "manual benchmark",
+}
+
+
+class Prerequisite(NamedTuple):
+    name: str
+    probe: Callable[[], object]  # raises OSError if the prerequisite is missing
+    tests: str  # nextest filterset
+    install: Optional[str] = None  # argument of need.sh
+
+
+def output(*command, env=None):
+    done = subprocess.run(command, capture_output=True, text=True, env=env, check=False)
+    if done.returncode != 0:
+        raise OSError(done.stderr.strip() or f"{command[0]} exited with {done.returncode}")
+    return done.stdout.strip()
+
+
+def probe_ucx():
+    ctypes.CDLL(os.environ.get("STARLING_UCX_LIB", "libucp.so.0"))
+
+
+def probe_chromium():
+    if not any(map(shutil.which, ["chromium-headless-shell", "chromium", "google-chrome"])):
+        raise OSError("not on PATH")
+
+
+def probe_namespaces():
+    if os.geteuid() != 0:
+        raise OSError("not running as root")
+    os.close(os.open("/dev/net/tun", os.O_RDWR))
+    name = f"starling-test-{os.getpid()}-0"
+    output("ip", "netns", "add", name)
+    output("ip", "netns", "delete", name)
+
+
+def probe_ipv6():
+    with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
+        probe.bind(("::", 0))
+
+
+def fetch(binary, *arguments, env=None):
+    """Only an unreachable hub is a reason to skip; any other failure of `starling fetch` fails the run."""
+    try:
+        return output(binary, "fetch", *arguments, DEFAULT_MODEL, env=env)
+    except OSError as error:
+        if "cannot be reached" in str(error):
+            raise
+        sys.exit(f"starling fetch failed: {error}")
+
+
+def prerequisites(binary):
+    def fetch_model():
+        os.environ["STARLING_TEST_MODEL"] = fetch(binary)
+
+    def probe_hub():
+        with tempfile.TemporaryDirectory() as cache:
+            fetch(binary, "--engine", "vllm", env={**os.environ, "HF_HUB_CACHE": cache})
+
+    model_tests = """test(real_model) | test(/^embedded::tests::guided::/) | binary(system) & (
+        test(/^(moves|sidecar)::/) | test(killed_workers_answers_equal_undisturbed) | test(a_model_in_the_cache)
+        | test(greedy_answers_are_equal) | test(mesh_d_) | test(hung_external_server)
+        | test(/^rollout::(disk_tier|rolling_update|worker_with_another_template|external_engine)/))"""
+    ucx_tests = "test(/^transport::tests::ucx/) | binary(loopback) & !test(a_library_that_is_not_there)"
+    namespace_tests = "binary(system) & (test(/::.*mesh_/) | test(killed_stopped_and_cut_off))"
+    return [
+        Prerequisite("UCX", probe_ucx, ucx_tests, "ucx"),
+        Prerequisite("Chromium", probe_chromium, "test(in_a_browser)", "chromium"),
+        Prerequisite("network namespaces", probe_namespaces, namespace_tests, "ip"),
+        Prerequisite("C++ compiler", lambda: output("c++", "--version"), "test(kernels_copy_every_byte)", "c++"),
+        Prerequisite("IPv6", probe_ipv6, "test(a_socket_on_all_addresses)"),
+        Prerequisite("hub", probe_hub, "binary(system) & test(from_the_hub)"),
+        Prerequisite("model", fetch_model, " ".join(model_tests.split())),
+    ]
+
+
+def set_up(prerequisite):
+    """Returns why the prerequisite is unavailable, or None."""
+    try:
+        prerequisite.probe()
+    except OSError as error:
+        if prerequisite.install is None:
+            return str(error)
+        subprocess.run(["scripts/need.sh", prerequisite.install], check=False)
+        return set_up(prerequisite._replace(install=None))
+    return None
+
+
+def list_tests(*arguments):
+    command = ["cargo", "nextest", "list", "--locked", "--workspace", "--cargo-quiet", "--message-format", "json"]
+    suites = json.loads(subprocess.check_output([*command, *arguments]))["rust-suites"]
+    return [
+        f"{binary} {name}"
+        for binary, suite in suites.items()
+        for name, case in suite.get("testcases", {}).items()
+        if case["filter-match"]["status"] == "matches"
+    ]
+
+
+def main(binary, *nextest_arguments):
+    expected = []
+    unexpected = []
+    missing = {}
+    for prerequisite in prerequisites(binary):
+        print(f"setting up: {prerequisite.name}", flush=True)
+        reason = set_up(prerequisite)
+        if reason is not None:
+            print(f"unavailable: {prerequisite.name}: {reason}", flush=True)
+            missing[prerequisite.name] = prerequisite.tests
+            skips = expected if prerequisite.name in OPTIONAL_IN_CI else unexpected
+            skips += [f"{test} (needs {prerequisite.name})" for test in list_tests("-E", prerequisite.tests)]
+    if "model" in missing:
+        unexpected.append("tests/e2e/openai_sdk.py (needs model)")
+    for test in list_tests("--run-ignored", "only"):
+        reason = IGNORED.get(test.split()[-1].split("::")[-1])
+        (expected if reason else unexpected).append(f"{test} ({reason or 'ignored'})")
+    if unexpected and os.environ.get("CI", "") not in ("", "0", "false"):
+        return "\n  ".join(["CI must not skip these tests; see docs/testing.md:", *unexpected])
+
+    runnable = " & ".join(["all()", *(f"!({tests})" for tests in missing.values())])
+    nextest = ["cargo", "nextest", "run", "--locked", "--workspace", "--no-fail-fast", "-E", runnable]
+    status = subprocess.call([*nextest, *nextest_arguments])
+    if status == 0 and "model" not in missing and not nextest_arguments:
+        python = subprocess.check_output(["scripts/venv.sh"], text=True).strip()
+        status = subprocess.call([python, "tests/e2e/openai_sdk.py", binary, os.environ["STARLING_TEST_MODEL"]])
+    for test in expected + unexpected:
+        print(f"SKIPPED {test}")
+    print("FAILED" if status else "PASSED", *(f"(skipped tests that need {name})" for name in missing))
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]) if len(sys.argv) > 1 else __doc__)
