@@ -1,20 +1,33 @@
 //! The API keys of a gateway, read from their file.
 //!
-//! Called once, when the HTTP server starts. Never: writes a key anywhere, also not in an error. Bounds: the file at most 1 MiB.
+//! The file is read at start-up, when its content changes, and on SIGHUP.
+//! Never: writes a key anywhere, also not in an error. Bounds: the file at most 1 MiB.
 //!
 //! ```text
-//! # KEY [tenant=NAME] [weight=N] [priority=N] [budget=N] [scopes=pin,select,view]
+//! # KEY [tenant=NAME] [weight=N] [priority=N] [budget=N] [cache-group=NAME] [scopes=pin,select,view]
 //! 8f3a-very-long-secret
 //! c91d-another-one       tenant=search weight=4 priority=-10 budget=60000
 //! ```
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use starling_gateway::{ApiKey, Caller, Scope};
+use starling_gateway::{ApiKey, ApiKeys, Caller, Scope};
 use thiserror::Error;
+use tokio::{
+    signal::unix::{Signal, SignalKind, signal},
+    time::{sleep, timeout},
+};
 
 /// Largest file that is read, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// How often the file is checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long new content must stay unchanged, so that a file caught in mid-write is not applied.
+const SETTLE_TIME: Duration = Duration::from_millis(100);
 
 /// Why the file cannot be used.
 #[derive(Debug, Error)]
@@ -40,6 +53,52 @@ pub(crate) fn read(path: &Path) -> Result<Vec<ApiKey>, ApiKeysError> {
     Ok(keys)
 }
 
+/// Returns a future that keeps `keys` in sync with the file, if there is one, and never completes.
+pub(crate) fn watch(path: Option<PathBuf>, keys: ApiKeys) -> std::io::Result<impl Future<Output = ()>> {
+    let hangup = path.as_ref().map(|_| signal(SignalKind::hangup())).transpose()?;
+    Ok(async move {
+        match path.zip(hangup) {
+            Some((path, hangup)) => reload_on_change(&path, &keys, hangup).await,
+            None => std::future::pending().await,
+        }
+    })
+}
+
+/// Polling the content by path also catches renames and the symlink swap of a Kubernetes volume.
+/// An unusable file is logged once per change or SIGHUP.
+async fn reload_on_change(path: &Path, keys: &ApiKeys, mut hangup: Signal) {
+    let mut previous = Ok(keys.load().to_vec());
+    loop {
+        let signalled = timeout(POLL_INTERVAL, hangup.recv()).await.is_ok();
+        let current = reread(path).await;
+        if current == previous && !signalled {
+            continue;
+        }
+        sleep(SETTLE_TIME).await;
+        if reread(path).await != current {
+            continue;
+        }
+        previous.clone_from(&current);
+        let file = path.display();
+        match current.and_then(|new| keys.replace(new).map_err(|error| error.rule)) {
+            Ok(()) => tracing::info!(%file, keys = keys.load().len(), "reloaded API keys"),
+            Err(reason) => tracing::error!(%file, reason, "failed to reload API keys; keeping the previous keys"),
+        }
+    }
+}
+
+async fn reread(path: &Path) -> Result<Vec<ApiKey>, String> {
+    let path = path.to_owned();
+    let reading = tokio::task::spawn_blocking(move || {
+        // Opening a pipe a second time could block forever.
+        if path.exists() && !path.is_file() {
+            return Err("is not a regular file".to_owned());
+        }
+        read(&path).map_err(|error| error.reason)
+    });
+    reading.await.map_err(|error| error.to_string())?
+}
+
 fn keys(text: &str) -> Result<Vec<ApiKey>, String> {
     let lines = text.lines().map(str::trim).enumerate();
     let written = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
@@ -51,7 +110,7 @@ fn entry(line: &str) -> Result<ApiKey, String> {
     let mut entry = ApiKey::from(words.next().unwrap_or_default());
     for word in words {
         // What is no setting may be a part of a key: it is not repeated.
-        let known = "after the key only tenant=NAME, weight=N, priority=N, budget=N and scopes=NAME,.. may stand";
+        let known = "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. may stand";
         let unknown = || known.to_owned();
         let (name, value) = word.split_once('=').ok_or_else(unknown)?;
         let caller: &mut Caller = &mut entry.caller;
@@ -64,6 +123,7 @@ fn entry(line: &str) -> Result<ApiKey, String> {
                 let tokens = value.parse().ok().filter(|tokens| *tokens > 0);
                 caller.budget = tokens.ok_or("budget must be a whole number of tokens per minute, 1 or more")?;
             }
+            "cache-group" => caller.cache_group = Some(value.to_owned()),
             "scopes" => caller.scopes = scopes(value)?,
             _ => return Err(unknown()),
         }
@@ -97,7 +157,8 @@ mod tests {
         let line = "secret-one tenant=search  weight=4 priority=-10 budget=60000 scopes=pin,select";
         let read = keys(line).expect("good").remove(0);
         let scopes = vec![Scope::Pin, Scope::Select];
-        let caller = Caller { tenant: "search".into(), weight: 4, priority_min: -10, budget: 60_000, scopes };
+        let caller =
+            Caller { tenant: "search".into(), weight: 4, priority_min: -10, budget: 60_000, scopes, cache_group: None };
         assert_eq!(read.caller, caller);
         for wrong in ["key secret", "\nkey color=secret", "key weight=secret", "key scopes=pin,secret", "key scopes="] {
             let error = keys(wrong).expect_err(wrong);

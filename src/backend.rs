@@ -59,6 +59,7 @@ impl Backend for ClusterBackend {
         let call = client::Call {
             request: call.request,
             spec: call.spec,
+            part: call.part,
             time_left: call.deadline,
             trace_parent: call.trace_parent,
             baggage: call.baggage,

@@ -6,6 +6,7 @@
 
 use std::{
     net::SocketAddr,
+    path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -15,9 +16,19 @@ use starling_cluster::supervise::{FailureSignal, Handle, Restart, SuperviseError
 use starling_gateway::{Backend, DrainReport, Gateway, GatewayConfig, GatewayError, MetricsRender};
 use tokio::{sync::watch, task::JoinSet};
 
+use crate::api_keys;
+
+/// The server's configuration.
+pub(crate) struct HttpSettings {
+    pub(crate) gateway: GatewayConfig,
+    /// The file from which the gateway's API keys are reloaded.
+    pub(crate) keys_file: Option<PathBuf>,
+}
+
 /// What every start needs.
 #[derive(Clone)]
 struct Args {
+    keys_file: Option<PathBuf>,
     config: GatewayConfig,
     backend: Arc<dyn Backend>,
     render: MetricsRender,
@@ -61,12 +72,13 @@ impl HttpServer {
     /// Listens, and serves under the supervisor.
     pub(crate) async fn start(
         supervisor: &SupervisorHandle,
-        mut config: GatewayConfig,
+        settings: HttpSettings,
         backend: Arc<dyn Backend>,
         render: MetricsRender,
         api: bool,
     ) -> Result<Self, HttpError> {
-        let mut args = Args { config: config.clone(), backend, render, api, first: Arc::default() };
+        let HttpSettings { gateway: mut config, keys_file } = settings;
+        let mut args = Args { keys_file, config: config.clone(), backend, render, api, first: Arc::default() };
         let gateway = args.bind().await?;
         let address = gateway.local_addr();
         // Port 0 was a free port once; a restart takes the same one.
@@ -126,12 +138,16 @@ impl Actor for Server {
             Some(gateway) => gateway,
             None => args.bind().await?,
         };
+        let reload_keys = api_keys::watch(args.keys_file, args.config.api_keys)?;
         let (stop, mut stopped) = watch::channel(false);
         let mut serving = JoinSet::new();
         serving.spawn(FailureSignal::new(&myself).monitor(async move {
             let shutdown = async move {
                 // The sender is gone only with the actor, and then this task is too.
-                stopped.wait_for(|stop| *stop).await.ok();
+                tokio::select! {
+                    _ = stopped.wait_for(|stop| *stop) => {}
+                    () = reload_keys => {}
+                }
             };
             let report = Box::pin(gateway.serve(shutdown)).await;
             if myself.send_message(HttpMsg::Ended(report)).is_err() {

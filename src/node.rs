@@ -39,7 +39,7 @@ use crate::{
     control,
     facts::Facts,
     home::{Home, HomeError, NodeFile},
-    http_server::{HttpError, HttpServer},
+    http_server::{HttpError, HttpServer, HttpSettings},
     hub::HubError,
     model, open_files,
     shutdown::Ending,
@@ -337,9 +337,8 @@ async fn start_http(
         Arc::new(NodeBackend { client, mesh: of, ready })
     };
     let drain_ms_max = u64::try_from(config.drain.as_millis()).unwrap_or(u64::MAX);
-    let settings = GatewayConfig::default();
     let connections_max = open_files::connections_max(config.limits.connections_max);
-    let api_keys = config.api_keys_file.as_deref().map(api_keys::read).transpose()?.unwrap_or_default();
+    let api_keys = config.api_keys_file.as_deref().map(api_keys::read).transpose()?.unwrap_or_default().into();
     let session_header = config.session_header.clone();
     let (tool_parser, reasoning_parser) = (config.tool_parser, config.reasoning_parser);
     let settings = GatewayConfig {
@@ -350,11 +349,14 @@ async fn start_http(
         session_header,
         tool_parser,
         reasoning_parser,
-        ..settings
+        request_ms_max: config.request_timeout_secs * 1_000,
+        stream_idle_ms_max: config.stream_idle_timeout_secs * 1_000,
+        stream_buffer_bytes_max: config.stream_buffer_size,
     };
     let metrics = metrics.clone();
     let render = Arc::new(move || metrics.render());
     let supervisor = mesh.supervisor().child_supervisor("gateway", Policy::default()).await?;
+    let settings = HttpSettings { gateway: settings, keys_file: config.api_keys_file.clone() };
     let server = step("http", HttpServer::start(&supervisor, settings, backend, render, api)).await?;
     Ok(Some(server))
 }

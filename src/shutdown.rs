@@ -1,6 +1,6 @@
 //! The two ways to end: in order on the first signal, at once on the second.
 //!
-//! Called by the verbs that run a node. Nothing else in the process listens to signals.
+//! SIGHUP never ends a node; it only reloads the API keys.
 
 use std::io;
 
@@ -11,12 +11,18 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 pub struct Ending {
     interrupt: Signal,
     terminate: Signal,
+    /// Replaces the default action of SIGHUP, which terminates the process.
+    _hangup: Signal,
 }
 
 impl Ending {
     /// Starts to listen. Before this call a signal ends the process the usual way.
     pub fn listen() -> io::Result<Self> {
-        Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
+        Ok(Self {
+            interrupt: signal(SignalKind::interrupt())?,
+            terminate: signal(SignalKind::terminate())?,
+            _hangup: signal(SignalKind::hangup())?,
+        })
     }
 
     /// Resolves at the next signal. Cancel-safe: a signal is never lost between two calls.

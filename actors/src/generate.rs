@@ -2,6 +2,8 @@
 //!
 //! These cross nodes as MessagePack. Fields are only ever appended, each with a default.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 use starling_engine::{FinishReason, Guide, ModelCard, ModelVersion, SampledToken, SamplingParams, StopParams};
 use starling_ids::{AttemptId, BlockHash, Incarnation, ModelId, RequestId, TokenId, WorkerId};
@@ -12,6 +14,9 @@ use crate::route::{
     receipt::{Outcome, Receipt},
     wishes::Wishes,
 };
+
+/// The time left of a request without a total timeout: never reached, yet safe to add to any clock.
+pub const NO_DEADLINE: Duration = Duration::from_secs(365 * 86_400);
 
 /// One request after validation: token ids and numbers, no text.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -250,6 +255,9 @@ pub struct RouteRequest {
     /// place on the wire: new ones come last.
     #[serde(default)]
     pub leaves: Option<WorkerId>,
+    /// See [`crate::client::BatchPart::spare_only`].
+    #[serde(default)]
+    pub spare_only: bool,
 }
 
 /// The `param` of a refusal as overloaded that is the tenant's own: others may still come in.

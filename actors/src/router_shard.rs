@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 
 use crate::{
     announce::{announce, withdraw},
-    generate::{RouteNote, RouteReply, RouteRequest, VersionedModel},
+    generate::{NO_DEADLINE, RouteNote, RouteReply, RouteRequest, VersionedModel},
     indexer::knowledge::Knowledge,
     names,
     plan::SeenAll,
@@ -58,6 +58,9 @@ const NEWEST_MAX: usize = 200;
 
 /// What a shard says on a reservation whose request should go on at another worker.
 pub(crate) const LEAVE: &[u8] = b"leave";
+
+/// Marks the rejection of a spare-only request. The gateway dispatches it again, so it is not counted as overload.
+const NO_SPARE: &str = "no_spare_capacity";
 
 /// How long a reservation outlives its request's deadline; only a client that vanished leaves it to that.
 const GRACE: Duration = Duration::from_secs(5);
@@ -244,7 +247,7 @@ impl StreamHandler for RouteDoor {
             let Incoming { peer, context, body, acceptor } = incoming;
             match decide(&shared, &peer, &context, &body) {
                 Err(fault) => {
-                    count(fault.kind.label());
+                    count(if fault.param.as_deref() == Some(NO_SPARE) { NO_SPARE } else { fault.kind.label() });
                     acceptor.reject(fault);
                 }
                 Ok((face, Outcome::Routed(Reserved { guard, reply }))) => {
@@ -332,7 +335,7 @@ fn post(mind: &Arc<StateLock<Mind>>, letters: Vec<Letter>) {
 
 /// Holds a reservation until its stream ends in whatever way, and hears meanwhile how the request gets on.
 async fn hold(guard: Reservation, tx: StreamTx, mut rx: StreamRx, context: Context) {
-    let limit = context.time_left.saturating_add(GRACE).min(Duration::from_secs(86_400));
+    let limit = context.time_left.saturating_add(GRACE).min(NO_DEADLINE);
     let Some(leave) = guard.mind.lock().map(|mut mind| mind.listens(&guard.model, guard.ticket)) else { return };
     let listening = async {
         // The holder's half ends in every case: with an end, by its drop, or with its link. A cancel of ours would overtake

@@ -357,6 +357,7 @@ impl Rig {
             request: RequestId(rand::random()),
             spec,
             time_left,
+            part: Default::default(),
             trace_parent: None,
             baggage: Default::default(),
             tenant: String::new(),

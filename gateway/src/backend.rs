@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{future::BoxFuture, stream::BoxStream};
 use starling_actors::{
-    client::{Baggage, Slip},
+    client::{Baggage, BatchPart, Slip},
     engine::{ModelCard, TokenizerBundle},
     generate::{GenerateError, GenerateFrame, GenerateSpec, ServedModel},
     route::{budget::Standing, wishes::Wishes},
@@ -25,7 +25,9 @@ pub struct Call {
     pub request: RequestId,
     /// What is asked for.
     pub spec: GenerateSpec,
-    /// Time left for all of it, acceptance and answer.
+    /// Its role among the calls that share `request`.
+    pub part: BatchPart,
+    /// Time left until the total timeout, or [`starling_actors::generate::NO_DEADLINE`].
     pub deadline: Duration,
     /// W3C `traceparent` of the client, checked for its form.
     pub trace_parent: Option<String>,

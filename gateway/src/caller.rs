@@ -5,6 +5,7 @@
 
 use hyper::HeaderMap;
 use serde::Deserialize;
+use sha2::{Digest, Sha256};
 
 use crate::{error::HttpFault, openai::validate::ValidateError};
 
@@ -15,6 +16,9 @@ pub(crate) const PRIORITY: &str = "x-starling-priority";
 pub const PRIORITY_MIN: i32 = -100;
 /// The least urgent.
 pub const PRIORITY_MAX: i32 = 100;
+
+/// The cache group that shares the unsalted prefix cache of keys without a tenant.
+const PUBLIC_CACHE_GROUP: &str = "public";
 
 /// The largest budget, tokens per minute.
 const BUDGET_MAX: u64 = 1_000_000_000_000;
@@ -61,11 +65,13 @@ pub struct Caller {
     pub budget: u64,
     /// What it allows besides; nothing where no key is asked for.
     pub scopes: Vec<Scope>,
+    /// Keys of the same group share a prefix cache; `None` keeps the cache private to the tenant.
+    pub cache_group: Option<String>,
 }
 
 impl Default for Caller {
     fn default() -> Self {
-        Self { tenant: String::new(), weight: 1, priority_min: 0, budget: 0, scopes: Vec::new() }
+        Self { tenant: String::new(), weight: 1, priority_min: 0, budget: 0, scopes: Vec::new(), cache_group: None }
     }
 }
 
@@ -123,6 +129,30 @@ impl Caller {
         Ok(Who { tenant: self.tenant.clone(), weight: self.weight, priority, budget: self.budget })
     }
 
+    /// Combines the key's cache namespace with the client's `cache_salt`.
+    ///
+    /// The encoding is injective, and SHA-256 keeps client-chosen bytes out of the non-cryptographic block hash, so no
+    /// `cache_salt` reaches another namespace.
+    pub(crate) fn cache_salt(&self, client_salt: Option<&str>) -> Option<String> {
+        let namespace = match self.cache_group.as_deref() {
+            Some(PUBLIC_CACHE_GROUP) => None,
+            Some(group) => Some(format!("group:{group}")),
+            None if self.tenant.is_empty() => None,
+            None => Some(format!("tenant:{}", self.tenant)),
+        };
+        if namespace.is_none() && client_salt.is_none() {
+            return None;
+        }
+        let mut digest = Sha256::new_with_prefix(namespace.unwrap_or_default());
+        if let Some(salt) = client_salt {
+            // Names are visible ASCII, so the first zero byte ends the namespace.
+            digest.update([0]);
+            digest.update(salt);
+        }
+        let truncated = digest.finalize().iter().take(16).fold(0, |bits, byte| bits << 8 | u128::from(*byte));
+        Some(format!("{truncated:032x}"))
+    }
+
     /// Lets a header pass that needs a scope.
     pub(crate) fn need(&self, scope: Scope, header: &'static str) -> Result<(), HttpFault> {
         let scopes = &self.scopes;
@@ -133,6 +163,12 @@ impl Caller {
     pub(crate) fn wrong(&self) -> Option<&'static str> {
         if self.tenant.len() > 64 || !self.tenant.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Some("a tenant's name has at most 64 visible ASCII characters");
+        }
+        if let Some(group) = &self.cache_group {
+            let well_formed = (1..=64).contains(&group.len()) && group.bytes().all(|byte| byte.is_ascii_graphic());
+            if !well_formed || self.tenant.is_empty() {
+                return Some("a cache-group has 1 to 64 visible ASCII characters and requires a tenant");
+            }
         }
         if !(1..=1_000).contains(&self.weight) {
             return Some("a weight is 1 to 1000");
@@ -185,6 +221,24 @@ mod tests {
         for wrong in ["", "high", "101", "1.5", "-101"] {
             assert_eq!(header(wrong).expect_err(wrong).param(), Some(PRIORITY));
         }
+    }
+
+    #[test]
+    fn no_client_salt_reaches_another_cache_namespace() {
+        let caller = |tenant: &str, group: Option<&str>| Caller {
+            tenant: tenant.to_owned(),
+            cache_group: group.map(str::to_owned),
+            ..Caller::default()
+        };
+        let victim = caller("ab", None).cache_salt(None);
+        let mut salts = std::collections::HashSet::new();
+        for caller in [caller("", None), caller("a", None), caller("ab", None), caller("c", Some("ab"))] {
+            for salt in [None, Some(""), Some("b"), Some("\0"), Some("tenant:ab"), victim.as_deref()] {
+                assert!(salts.insert(caller.cache_salt(salt)), "{caller:?} with {salt:?}");
+            }
+        }
+        assert_eq!(caller("", None).cache_salt(None), None);
+        assert_eq!(caller("a", Some("public")).cache_salt(None), None);
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! Every setting of the gateway, with its unit and bounds.
 
 use std::{
-    collections::HashMap,
     net::{Ipv4Addr, SocketAddr},
     str::FromStr,
     time::Duration,
@@ -13,7 +12,7 @@ use thiserror::Error;
 
 use crate::{
     Limits,
-    caller::{ApiKey, Caller},
+    api_keys::{self, ApiKeys},
     text::{reasoning::ReasoningFormat, tools::ToolFormat},
 };
 
@@ -25,14 +24,18 @@ pub struct GatewayConfig {
     pub http: SocketAddr,
     /// Bounds on what clients can consume.
     pub limits: Limits,
-    /// Milliseconds for a whole request. 100 to 86,400,000.
+    /// Total timeout of a request in milliseconds; 0 for none. At most 86,400,000.
     pub request_ms_max: u64,
+    /// Milliseconds that a request may wait for its first or next token. 100 to 86,400,000.
+    pub stream_idle_ms_max: u64,
+    /// Bytes of output buffered for slow readers, over all streams.
+    pub stream_buffer_bytes_max: usize,
     /// Milliseconds that running requests get after a shutdown was asked for. At most 86,400,000.
     pub drain_ms_max: u64,
     /// Keys that a client may present as `Authorization: Bearer KEY`. Empty: no key is asked for. Each 8 to 512
     /// visible ASCII characters. Never written out again.
     #[serde(skip_serializing)]
-    pub api_keys: Vec<ApiKey>,
+    pub api_keys: ApiKeys,
     /// Header whose value keeps requests together, in lower case.
     pub session_header: String,
     /// What reads tool calls out of answers.
@@ -94,9 +97,11 @@ impl Default for GatewayConfig {
         Self {
             http: SocketAddr::from((Ipv4Addr::LOCALHOST, 8000)),
             limits: Limits::default(),
-            request_ms_max: 600_000,
+            request_ms_max: 0,
+            stream_idle_ms_max: 600_000,
+            stream_buffer_bytes_max: 64 << 20,
             drain_ms_max: 30_000,
-            api_keys: Vec::new(),
+            api_keys: ApiKeys::default(),
             session_header: "x-session-id".to_owned(),
             tool_parser: ParserChoice::Auto,
             reasoning_parser: ParserChoice::Auto,
@@ -111,8 +116,10 @@ impl std::fmt::Debug for GatewayConfig {
             .field("http", &self.http)
             .field("limits", &self.limits)
             .field("request_ms_max", &self.request_ms_max)
+            .field("stream_idle_ms_max", &self.stream_idle_ms_max)
+            .field("stream_buffer_bytes_max", &self.stream_buffer_bytes_max)
             .field("drain_ms_max", &self.drain_ms_max)
-            .field("api_keys", &self.api_keys.len())
+            .field("api_keys", &self.api_keys.load().len())
             .field("session_header", &self.session_header)
             .field("tool_parser", &self.tool_parser)
             .field("reasoning_parser", &self.reasoning_parser)
@@ -124,34 +131,20 @@ impl GatewayConfig {
     /// Checks every bound.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.limits.validate()?;
-        within("request_ms_max", self.request_ms_max, 100, 86_400_000)?;
+        within("request_ms_max", self.request_ms_max, 0, 86_400_000)?;
+        within("stream_idle_ms_max", self.stream_idle_ms_max, 100, 86_400_000)?;
         within("drain_ms_max", self.drain_ms_max, 0, 86_400_000)?;
         if HeaderName::from_lowercase(self.session_header.as_bytes()).is_err() {
             let rule = "the name of a header in lower case".to_owned();
             return Err(ConfigError { field: "session_header", rule });
         }
-        let wrong = |rule: &str| Err(ConfigError { field: "api_keys", rule: rule.into() });
-        let good = |key: &str| (8..=512).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic());
-        if !self.api_keys.iter().all(|entry| good(&entry.key)) {
-            return wrong("each key has 8 to 512 visible ASCII characters");
-        }
-        if let Some(rule) = self.api_keys.iter().find_map(|entry| entry.caller.wrong()) {
-            return wrong(rule);
-        }
-        let mut budgets = HashMap::new();
-        let mut same =
-            |Caller { tenant, budget, .. }: &Caller| *budgets.entry(tenant.clone()).or_insert(*budget) == *budget;
-        if self.api_keys.iter().all(|entry| same(&entry.caller)) {
-            Ok(())
-        } else {
-            wrong("all keys of a tenant have the same budget")
-        }
+        api_keys::validate(&self.api_keys.load())
     }
 
-    /// Time for a whole request.
+    /// The total timeout of a request, if one is set.
     #[must_use]
-    pub fn request_max(&self) -> Duration {
-        Duration::from_millis(self.request_ms_max)
+    pub fn request_max(&self) -> Option<Duration> {
+        (self.request_ms_max > 0).then(|| Duration::from_millis(self.request_ms_max))
     }
 
     /// Time for running requests after a shutdown was asked for.
@@ -180,7 +173,7 @@ mod tests {
                 .validate()
                 .expect_err("no permits");
         assert_eq!(error.to_string(), "gateway.requests_max: 0 is not within 1 to 1000000");
-        let keyed = GatewayConfig { api_keys: vec!["secret-key".into()], ..GatewayConfig::default() };
+        let keyed = GatewayConfig { api_keys: vec!["secret-key".into()].into(), ..GatewayConfig::default() };
         assert!(keyed.validate().is_ok() && !format!("{keyed:?}").contains("secret"));
     }
 }

@@ -76,7 +76,7 @@ async fn data(State(app): State<Arc<App>>, Path(what): Path<String>, headers: He
 /// Who may see the cluster: anybody where no key is asked for, as with the API.
 fn may_see(app: &App, headers: &HeaderMap) -> Result<(), Fault> {
     let caller = app.authorize(headers)?;
-    let allowed = app.config.api_keys.is_empty() || caller.scopes.contains(&Scope::View);
+    let allowed = app.config.api_keys.load().is_empty() || caller.scopes.contains(&Scope::View);
     if allowed { Ok(()) } else { Err(HttpFault::MayNotSee.into()) }
 }
 

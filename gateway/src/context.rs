@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use axum::body::Body;
@@ -27,6 +27,7 @@ use crate::{
     pool::TokenizerPool,
     prompt::PromptModels,
     quota::Tenant,
+    read_ahead::BufferBudget,
     version_affinity::VersionAffinity,
 };
 
@@ -34,6 +35,9 @@ use crate::{
 pub(crate) const REQUEST_ID: &str = "x-request-id";
 /// Longest request name that is taken from a client.
 const REQUEST_ID_BYTES_MAX: usize = 128;
+
+/// Backstop for preparing a request when no total timeout is set.
+const PREPARE_MAX: Duration = Duration::from_secs(600);
 
 /// One gateway's parts.
 pub(crate) struct App {
@@ -46,6 +50,7 @@ pub(crate) struct App {
     pub(crate) metrics_render: crate::MetricsRender,
     /// Views of the cluster that are being made.
     pub(crate) views: Semaphore,
+    pub(crate) stream_buffer: Arc<BufferBudget>,
 }
 
 /// The names of one request.
@@ -112,14 +117,13 @@ pub(crate) fn unix_s() -> u64 {
 impl App {
     /// Lets a request pass when no key is set, or when it brings one of them; says who it is.
     pub(crate) fn authorize(&self, headers: &HeaderMap) -> Result<Caller, HttpFault> {
-        if self.config.api_keys.is_empty() {
+        let keys = self.config.api_keys.load();
+        if keys.is_empty() {
             return Ok(Caller::anybody());
         }
         let given = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes).and_then(bearer).unwrap_or(b"");
         // Every key is compared to the end: time tells nothing about which one was close.
-        let known = self
-            .config
-            .api_keys
+        let known = keys
             .iter()
             .fold(None, |known, entry| if same(entry.key.as_bytes(), given) { Some(&entry.caller) } else { known });
         known.cloned().ok_or(HttpFault::Unauthorized)
@@ -155,13 +159,13 @@ impl App {
 
     /// Runs what comes before a worker is asked, for no longer than a whole request may take.
     pub(crate) async fn in_time<T>(&self, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-        let ended = tokio::time::timeout(self.config.request_max(), work).await;
+        let ended = tokio::time::timeout(self.config.request_max().unwrap_or(PREPARE_MAX), work).await;
         ended.unwrap_or(Err(Fault::Generate(GenerateError::Deadline)))
     }
 
     /// Takes a permit for the caller's tenant and protects the request's connection from eviction.
     pub(crate) fn admit(&self, ticket: &mut Ticket, caller: &Caller, request: &Request<Body>) -> Result<(), HttpFault> {
-        let shared = self.config.api_keys.iter().any(|key| key.caller.tenant != caller.tenant);
+        let shared = self.config.api_keys.load().iter().any(|key| key.caller.tenant != caller.tenant);
         let share_percent = if shared { self.config.limits.tenant_share_percent } else { 100 };
         let tenant = Tenant { name: caller.tenant.as_str().into(), share_percent };
         ticket.admit(&tenant)?;

@@ -62,6 +62,8 @@ struct Dispatch<R> {
     /// Consumed by the first attempt. Later attempts parse `body` again.
     parsed: Option<R>,
     who: Who,
+    /// The client's `cache_salt` combined with its tenant's cache namespace.
+    cache_salt: Option<String>,
     manner: Manner,
     model: ModelId,
     conversation: ConversationKey,
@@ -96,13 +98,14 @@ impl<R: ApiRequest> Dispatch<R> {
         let mut parsed: R = parse(app, ticket, body.clone()).await?;
         let params = parsed.params_mut();
         let who = caller.asks(priority, params.priority)?;
+        let cache_salt = caller.cache_salt(params.cache_salt.as_deref());
         let model = ModelId::new(&params.model).map_err(|_| app.unserved_model(&params.model))?;
         app.backend.reach(&model).await;
         let conversation = match &manner.session {
             Some(session) => ConversationKey::from_session((&who.tenant, &model), session),
             None => parsed.conversation_key(&who.tenant),
         };
-        Ok(Self { body, parsed: Some(parsed), who, manner, model, conversation })
+        Ok(Self { body, parsed: Some(parsed), who, cache_salt, manner, model, conversation })
     }
 
     /// Tries the model's versions in order of preference until one responds.
@@ -150,10 +153,11 @@ impl<R: ApiRequest> Dispatch<R> {
     }
 
     async fn preprocess(&mut self, app: &App, ticket: &mut Ticket, card: ModelCard) -> Result<Job, Fault> {
-        let request = match self.parsed.take() {
+        let mut request = match self.parsed.take() {
             Some(request) => request,
             None => parse(app, ticket, self.body.clone()).await?,
         };
+        request.params_mut().cache_salt.clone_from(&self.cache_salt);
         request.preprocess(app, ticket, card).await
     }
 }

@@ -107,6 +107,12 @@ pub(crate) enum Fault {
     /// The worker's frames.
     #[error(transparent)]
     Frame(#[from] FrameFault),
+    /// No token arrived within the stream idle timeout.
+    #[error("no token was generated for {0:?}; retry, or raise --stream-idle-timeout-secs")]
+    StreamIdle(Duration),
+    /// The client stopped reading while the gateway's stream buffer was full.
+    #[error("the client stopped reading and the stream buffer is full; read faster, or raise --stream-buffer-size")]
+    SlowReader,
 }
 
 /// The row of the table for one fault.
@@ -135,6 +141,8 @@ impl Fault {
             Self::Validate(error) => (StatusCode::BAD_REQUEST, error.code(), error.param().map(str::to_owned), None),
             Self::Prompt(error) => prompt_row(error),
             Self::Generate(error) => generate_row(error),
+            Self::StreamIdle(_) => (StatusCode::GATEWAY_TIMEOUT, "stream_idle_timeout", None, None),
+            Self::SlowReader => (StatusCode::REQUEST_TIMEOUT, "slow_reader", None, None),
             Self::Frame(_) => (StatusCode::INTERNAL_SERVER_ERROR, "engine_error", None, None),
         };
         Answer { status, code, param, message: self.to_string(), retry_after }

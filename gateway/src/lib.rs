@@ -14,6 +14,8 @@ pub mod prompt;
 pub mod text;
 
 mod admission;
+mod api_keys;
+mod batch;
 mod caller;
 mod chat;
 mod completions;
@@ -31,6 +33,7 @@ mod models;
 mod pool;
 mod quota;
 mod ratelimit;
+mod read_ahead;
 mod reply;
 mod respond;
 mod run;
@@ -40,6 +43,7 @@ mod sse;
 mod tests;
 mod version_affinity;
 
+pub use api_keys::ApiKeys;
 pub use backend::{Backend, Call, Generation, Readiness, View};
 pub use caller::{ApiKey, Caller, PRIORITY_MAX, PRIORITY_MIN, Scope, Who};
 pub use config::{ConfigError, GatewayConfig, ParserChoice};

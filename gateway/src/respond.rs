@@ -70,14 +70,14 @@ pub(crate) async fn respond(app: &App, meta: RequestMeta<'_>, ticket: Ticket, jo
         call_seed: rand::random(),
     };
     let start = Start {
-        backend: &*app.backend,
+        app,
         names,
         who: who.clone(),
         manner: manner.clone(),
         origin: job.origin,
         guide: job.params.guide.as_ref().map(|asked| asked.field),
         rules: Arc::new(rules),
-        time: app.config.request_max(),
+        streaming: matches!(job.params.delivery, Delivery::Stream { .. }),
     };
     let choices = job.params.choices as usize;
     // A prompt's echo stands before each of its answers.

@@ -4,24 +4,25 @@
 //! its client left needs no other signal. The ticket tells afterwards that nobody had settled it.
 
 use std::{
+    future::poll_fn,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::{Duration, Instant},
 };
 
-use futures::future::try_join_all;
 use starling_actors::{
-    client::Slip,
-    generate::{GenerateError, GenerateSpec},
+    client::{BatchPart, Slip},
+    generate::{GenerateError, GenerateSpec, NO_DEADLINE},
 };
 use tokio::time::Sleep;
 
 use crate::{
-    Backend, Call, Generation,
+    Call,
     admission::Ticket,
+    batch::Batch,
     caller::Who,
-    context::Names,
+    context::{App, Names},
     error::Fault,
     manner::Manner,
     metrics::Outcome,
@@ -35,8 +36,6 @@ use crate::{
 
 /// One prompt and its answers.
 struct Part {
-    /// Gone when all its answers have ended.
-    generation: Option<Generation>,
     answers: Answers,
     prompt_tokens: u64,
 }
@@ -45,9 +44,9 @@ struct Part {
 pub(crate) struct Run {
     parts: Vec<Part>,
     choices_per_part: u32,
-    /// Which part is asked first next time, so that none starves the others.
-    next: usize,
-    deadline: Pin<Box<Sleep>>,
+    batch: Batch,
+    timeouts: Timeouts,
+    origin: PromptOrigin,
     ticket: Ticket,
     last_token: Option<Instant>,
     /// One for each prompt, when the client wants to know how they were routed.
@@ -58,7 +57,7 @@ pub(crate) struct Run {
 
 /// What a run is started with.
 pub(crate) struct Start<'a> {
-    pub(crate) backend: &'a dyn Backend,
+    pub(crate) app: &'a App,
     pub(crate) names: &'a Names,
     pub(crate) who: Who,
     pub(crate) manner: Manner,
@@ -66,55 +65,60 @@ pub(crate) struct Start<'a> {
     /// The field that asked for a guide.
     pub(crate) guide: Option<&'static str>,
     pub(crate) rules: Arc<TextRules>,
-    pub(crate) time: Duration,
+    pub(crate) streaming: bool,
 }
 
 impl Run {
-    /// Sends every prompt out. Resolves when each was accepted by a worker; one refusal refuses all.
+    /// Starts dispatching. Resolves when a worker has accepted the first call.
     pub(crate) async fn start(ticket: Ticket, start: Start<'_>, specs: Vec<GenerateSpec>) -> Result<Self, RunFault> {
+        let app = start.app;
         let choices_per_part = specs.first().map_or(1, |spec| spec.choices);
-        let deadline = tokio::time::Instant::from_std(ticket.since()) + start.time;
-        let prompt_tokens: Vec<u64> = specs.iter().map(|spec| spec.prompt.len() as u64).collect();
+        let deadline = app.config.request_max().map(|limit| (ticket.since() + limit).into());
+        let part = |spec: &GenerateSpec| Part {
+            answers: Answers::new(&start.rules, choices_per_part),
+            prompt_tokens: spec.prompt.len() as u64,
+        };
+        let parts = specs.iter().map(part).collect();
         let slips = specs.iter().filter(|_| start.manner.wishes.receipt).map(|_| Slip::default());
         let slips: Vec<Slip> = slips.collect();
-        let calls = specs.into_iter().enumerate().map(|(index, spec)| {
-            let spec = GenerateSpec { adapter: start.manner.adapter.clone(), ..spec };
-            start.backend.generate(Call {
-                request: start.names.request,
-                spec,
-                deadline: deadline.saturating_duration_since(tokio::time::Instant::now()),
-                trace_parent: start.names.trace_parent.clone(),
-                baggage: start.names.baggage.clone(),
-                who: start.who.clone(),
-                session: start.manner.session.clone(),
-                wishes: start.manner.wishes.clone(),
-                slip: slips.get(index).cloned(),
-            })
+        let calls = specs.into_iter().enumerate().map(|(index, spec)| Call {
+            request: start.names.request,
+            spec: GenerateSpec { adapter: start.manner.adapter.clone(), ..spec },
+            part: BatchPart::default(),
+            deadline: NO_DEADLINE,
+            trace_parent: start.names.trace_parent.clone(),
+            baggage: start.names.baggage.clone(),
+            who: start.who.clone(),
+            session: start.manner.session.clone(),
+            wishes: start.manner.wishes.clone(),
+            slip: slips.get(index).cloned(),
         });
-        let accepted = match tokio::time::timeout_at(deadline, try_join_all(calls)).await {
-            Ok(Ok(generations)) => generations,
-            Ok(Err(error)) => {
-                let error = guide::named(error, start.guide);
-                let fault = name_field(error, start.origin).map_or_else(Fault::Generate, Fault::Validate);
-                return Err(RunFault { fault, ticket });
-            }
-            Err(_) => return Err(RunFault { fault: Fault::Generate(GenerateError::Deadline), ticket }),
-        };
-        let part = |(generation, prompt_tokens)| Part {
-            generation: Some(generation),
-            answers: Answers::new(&start.rules, choices_per_part),
-            prompt_tokens,
-        };
-        Ok(Self {
-            parts: accepted.into_iter().zip(prompt_tokens).map(part).collect(),
+        let buffer = start.streaming.then(|| app.stream_buffer.clone());
+        let mut run = Self {
+            parts,
             choices_per_part,
-            next: 0,
-            deadline: Box::pin(tokio::time::sleep_until(deadline)),
+            batch: Batch::new(app.backend.clone(), calls.collect(), deadline, buffer),
+            timeouts: Timeouts::new(deadline, Duration::from_millis(app.config.stream_idle_ms_max)),
+            origin: start.origin,
             ticket,
             last_token: None,
             slips,
             guide: start.guide,
-        })
+        };
+        let admitted = poll_fn(|cx| match run.batch.poll_admitted(cx) {
+            Poll::Pending => run.timeouts.poll_expired(cx).map(Err),
+            ready @ Poll::Ready(_) => ready,
+        });
+        match admitted.await {
+            Ok(()) => Ok(run),
+            Err(fault) => Err(RunFault { fault: run.with_field_name(fault), ticket: run.ticket }),
+        }
+    }
+
+    /// Attributes a worker's rejection to the request field that caused it.
+    fn with_field_name(&self, fault: Fault) -> Fault {
+        let Fault::Generate(error) = fault else { return fault };
+        name_field(guide::named(error, self.guide), self.origin).map_or_else(Fault::Generate, Fault::Validate)
     }
 
     /// How the prompts were routed as one line of JSON, when the client wants to know; at most so many candidates each.
@@ -153,55 +157,24 @@ impl Run {
     /// The next news: the number of an answer with `piece` filled, or `None` when all have ended.
     pub(crate) fn poll_piece(&mut self, cx: &mut Context<'_>, piece: &mut Piece) -> Poll<Result<Option<u32>, Fault>> {
         piece.clear();
-        let parts = self.parts.len();
-        for step in 0..parts {
-            let index = (self.next + step) % parts;
-            match self.poll_part(index, cx, piece) {
-                Poll::Ready(Ok(Some(choice))) => {
-                    self.next = (index + 1) % parts;
-                    return Poll::Ready(Ok(Some(choice)));
-                }
-                Poll::Ready(Err(fault)) => return Poll::Ready(Err(fault)),
-                Poll::Ready(Ok(None)) | Poll::Pending => {}
-            }
-        }
-        if self.parts.iter().all(|part| part.generation.is_none()) {
-            return Poll::Ready(Ok(None));
-        }
-        if self.deadline.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(Err(Fault::Generate(GenerateError::Deadline)));
-        }
-        Poll::Pending
-    }
-
-    fn poll_part(&mut self, index: usize, cx: &mut Context<'_>, piece: &mut Piece) -> Poll<Result<Option<u32>, Fault>> {
-        let base = index as u32 * self.choices_per_part;
-        let part = &mut self.parts[index];
-        while let Some(generation) = &mut part.generation {
-            let frame = match generation.as_mut().poll_next(cx) {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Some(Ok(frame))) => frame,
-                Poll::Ready(Some(Err(error))) => {
-                    return Poll::Ready(Err(Fault::Generate(guide::named(error, self.guide))));
-                }
-                Poll::Ready(None) => {
-                    let message = "the worker's stream ended before the answer did".to_owned();
-                    return Poll::Ready(Err(Fault::Generate(GenerateError::Internal(message))));
-                }
+        while let Poll::Ready(next) = self.batch.poll_frame(cx) {
+            let Some((prompt, frame)) = next.map_err(|fault| self.with_field_name(fault))? else {
+                return Poll::Ready(Ok(None));
             };
-            part.answers.absorb(&frame, piece)?;
+            self.timeouts.idle_since = None;
+            let answers = &mut self.parts[prompt].answers;
+            answers.absorb(&frame, piece)?;
             if !frame.tokens.is_empty() {
                 measure(&mut self.last_token, &self.ticket);
             }
-            if part.answers.done() {
-                // Nothing more is wanted, whether or not the worker knows: a stop text ends it here.
-                part.generation = None;
+            if answers.is_finished(frame.choice) {
+                self.batch.retire(prompt, |choice| answers.is_finished(choice));
             }
             if !piece.is_empty() {
-                return Poll::Ready(Ok(Some(base + frame.choice)));
+                return Poll::Ready(Ok(Some(prompt as u32 * self.choices_per_part + frame.choice)));
             }
         }
-        Poll::Ready(Ok(None))
+        self.timeouts.poll_expired(cx).map(Err)
     }
 
     /// Follows all answers to their end and folds them.
@@ -209,7 +182,7 @@ impl Run {
         let mut transcript = Transcript::new(self.choices());
         let mut piece = Piece::default();
         loop {
-            match std::future::poll_fn(|cx| self.poll_piece(cx, &mut piece)).await {
+            match poll_fn(|cx| self.poll_piece(cx, &mut piece)).await {
                 Ok(Some(choice)) => match self.ticket.add_memory(buffered_bytes(&piece)) {
                     Ok(()) => transcript.absorb(choice as usize, &mut piece),
                     Err(fault) => return Err(RunFault { fault: fault.into(), ticket: self.ticket }),
@@ -225,10 +198,43 @@ impl Run {
 
     /// Ends the work and says how it went. The ticket stays until the run is dropped.
     pub(crate) fn settle(&mut self, outcome: Outcome) {
-        for part in &mut self.parts {
-            part.generation = None;
-        }
+        self.batch.cancel();
         self.ticket.settle(outcome);
+    }
+}
+
+/// The optional total timeout and the stream idle timeout, on one timer.
+struct Timeouts {
+    deadline: Option<tokio::time::Instant>,
+    idle_max: Duration,
+    /// When the wait for the next frame began. Time in which the client does not read pending output is not idle time.
+    idle_since: Option<tokio::time::Instant>,
+    /// Fires no later than either timeout. It is moved only when it fires, which saves a timer update per token.
+    timer: Pin<Box<Sleep>>,
+}
+
+impl Timeouts {
+    fn new(deadline: Option<tokio::time::Instant>, idle_max: Duration) -> Self {
+        let idle_at = tokio::time::Instant::now() + idle_max;
+        let timer = Box::pin(tokio::time::sleep_until(deadline.map_or(idle_at, |at| at.min(idle_at))));
+        Self { deadline, idle_max, idle_since: None, timer }
+    }
+
+    fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<Fault> {
+        let idle_at = *self.idle_since.get_or_insert_with(tokio::time::Instant::now) + self.idle_max;
+        let due = self.deadline.map_or(idle_at, |at| at.min(idle_at));
+        while self.timer.as_mut().poll(cx).is_ready() {
+            if self.timer.deadline() >= due {
+                let is_idle = due == idle_at;
+                return Poll::Ready(if is_idle {
+                    Fault::StreamIdle(self.idle_max)
+                } else {
+                    GenerateError::Deadline.into()
+                });
+            }
+            self.timer.as_mut().reset(due);
+        }
+        Poll::Pending
     }
 }
 
@@ -256,5 +262,22 @@ fn measure(last_token: &mut Option<Instant>, ticket: &Ticket) {
     match last_token.replace(now) {
         None => ticket.metrics().ttft_s.record((now - ticket.since()).as_secs_f64()),
         Some(before) => ticket.metrics().itl_s.record((now - before).as_secs_f64()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn progress_postpones_the_idle_timeout_but_not_the_deadline() {
+        let now = tokio::time::Instant::now();
+        let mut timeouts = Timeouts::new(None, Duration::from_secs(3_600));
+        // The timer set for an earlier wait fires after a token has arrived.
+        timeouts.timer.as_mut().reset(now);
+        timeouts.timer.as_mut().await;
+        assert!(poll_fn(|cx| Poll::Ready(timeouts.poll_expired(cx))).await.is_pending());
+        let mut timeouts = Timeouts::new(Some(now), Duration::from_secs(3_600));
+        assert_eq!(poll_fn(|cx| timeouts.poll_expired(cx)).await, GenerateError::Deadline.into());
     }
 }

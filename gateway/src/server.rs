@@ -33,6 +33,7 @@ use crate::{
     openai::request::{ChatRequest, CompletionRequest},
     pool::TokenizerPool,
     prompt::{PromptModels, template::TemplateLimits},
+    read_ahead::BufferBudget,
     reply,
 };
 
@@ -154,6 +155,7 @@ pub(crate) fn app(config: GatewayConfig, backend: Arc<dyn Backend>, metrics_rend
         admission: Admission::new(&config.limits),
         models: PromptModels::new(pool.clone(), TemplateLimits::from(&config.limits)),
         pool,
+        stream_buffer: BufferBudget::new(config.stream_buffer_bytes_max),
         config,
         backend,
         metrics_render,

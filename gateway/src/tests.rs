@@ -1,6 +1,7 @@
 //! The gateway as a client meets it, with a scripted cluster behind it.
 
 mod api;
+mod batches;
 mod cancel;
 mod client;
 mod connections;
@@ -12,5 +13,6 @@ mod malformed;
 mod manner;
 mod meters;
 mod streams;
+mod timeouts;
 mod tools;
 mod versions;

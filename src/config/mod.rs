@@ -178,6 +178,12 @@ pub struct Config {
     pub batch_tokens_max: u32,
     /// How long requests in flight may take to finish at the end, up to a day.
     pub drain: Duration,
+    /// Total timeout of a request; 0 for none.
+    pub request_timeout_secs: u64,
+    /// How long a request may wait for its first or next token.
+    pub stream_idle_timeout_secs: u64,
+    /// Bytes of output that the gateway buffers for slow readers.
+    pub stream_buffer_size: usize,
     /// Data folder; `None` lets [`crate::home`] choose one.
     pub data_dir: Option<PathBuf>,
     /// Key file; `None` is `cluster.key` of the data folder of `starling up`.
@@ -273,6 +279,9 @@ impl Config {
             waiting_max: narrow(read.number("waiting-max", 1..=65_536)?),
             batch_tokens_max,
             drain: Duration::from_secs(read.number("drain-secs", 0..=86_400)?),
+            request_timeout_secs: read.number("request-timeout-secs", 0..=86_400)?,
+            stream_idle_timeout_secs: read.number("stream-idle-timeout-secs", 1..=86_400)?,
+            stream_buffer_size: narrow(read.bytes("stream-buffer-size", 0..=1 << 40)?),
             data_dir: read.path("data-dir")?,
             key_file: read.path("key-file")?,
             policy: read.policy()?,

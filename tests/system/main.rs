@@ -9,6 +9,7 @@
 
 mod bad_input;
 mod balance;
+mod batches;
 mod budget;
 mod chaos;
 mod churn;
@@ -38,5 +39,6 @@ mod rollout;
 mod serve;
 mod sidecar;
 mod supervision;
+mod tenants;
 mod tiers;
 mod transfer_faults;

@@ -11,16 +11,21 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use starling_cluster::discovery::InstanceKind;
+use starling_engine::FinishReason;
 use starling_ids::Metric;
 
 use super::{Call, Inner};
 use crate::{
-    generate::GenerateError,
+    generate::{GenerateError, GenerateFrame},
     names,
     route::budget::{
-        Lease, LeaseAsk, Standing,
-        lessee::{Lessee, Spend},
+        Lease, LeaseAsk, Standing, burst,
+        lessee::{Lessee, OutputLimit, Spend},
         owners,
     },
 };
@@ -51,36 +56,86 @@ impl Default for Budgets {
     }
 }
 
-/// What a request has paid. Its drop charges what it really cost; nothing if no worker took it.
+type Frames = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
+
+/// The tokens charged for one request. Dropping it refunds the unused part of the reservation.
 #[derive(Debug)]
 pub(super) struct Charge {
-    budgets: Arc<Budgets>,
+    inner: Arc<Inner>,
     tenant: String,
+    per_minute: u64,
     prompt: u64,
-    expected: u64,
-    /// Answer tokens so far; `None` until a worker has taken it.
-    answer: Option<u64>,
+    /// Output tokens paid for so far.
+    reserved: u64,
+    /// Output tokens so far; `None` until a worker accepts the request.
+    generated: Option<u64>,
+    /// Choices without a finish reason yet.
+    unfinished: Vec<u32>,
+    /// Gateways that share the tenant's overdraft; counted on first use.
+    gateways: Option<usize>,
 }
 
 impl Charge {
-    /// A worker took the request.
-    pub(super) fn taken(&mut self) {
-        self.answer.get_or_insert(0);
+    /// Charges output as it arrives. When the overdraft is exhausted, cancels the request and ends its unfinished
+    /// choices with [`FinishReason::Length`].
+    pub(super) fn meter(mut self, frames: Frames) -> Frames {
+        self.generated = Some(0);
+        let metered = stream::unfold((self, Some(frames)), |(mut charge, mut frames)| async move {
+            let item = match &mut frames {
+                Some(frames) => frames.next().await?,
+                None => Ok(GenerateFrame {
+                    choice: charge.unfinished.pop()?,
+                    tokens: Vec::new(),
+                    cached_tokens: None,
+                    finish: Some(FinishReason::Length),
+                }),
+            };
+            if let Ok(frame) = &item
+                && !charge.record(frame).await
+            {
+                tracing::debug!(tenant = charge.tenant, "token rate limit exceeded; truncating the response");
+                frames = None;
+            }
+            Some((item, (charge, frames)))
+        });
+        metered.boxed()
     }
 
-    /// So many more tokens of its answers came.
-    pub(super) fn answered(&mut self, tokens: usize) {
-        *self.answer.get_or_insert(0) += tokens as u64;
+    /// Charges the tokens beyond the reservation. Returns whether generation may continue.
+    async fn record(&mut self, frame: &GenerateFrame) -> bool {
+        if frame.finish.is_some() {
+            self.unfinished.retain(|choice| *choice != frame.choice);
+        }
+        let generated = self.generated.unwrap_or(0) + frame.tokens.len() as u64;
+        self.generated = Some(generated);
+        let excess = generated.saturating_sub(self.reserved);
+        if excess == 0 {
+            return true;
+        }
+        self.reserved = generated;
+        let budgets = &self.inner.budgets;
+        let share = self.per_minute / *self.gateways.get_or_insert_with(|| count_gateways(&self.inner)) as u64;
+        budgets.lessee().charge_output(&self.tenant, excess, budgets.now());
+        let is_due = || budgets.lessee().is_renewal_due(&self.tenant, share, budgets.now());
+        if !is_due() {
+            return true;
+        }
+        let _renewal = budgets.lock_renewal(&self.tenant).await;
+        if is_due() {
+            let request = budgets.lessee().lease_request(&self.tenant, self.per_minute, budgets.now());
+            Box::pin(renew(&self.inner, &request)).await;
+        }
+        !budgets.lessee().is_overdrawn(&self.tenant, share)
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let now = self.budgets.now();
-        let mut lessee = self.budgets.lessee();
-        match self.answer {
-            Some(real) => lessee.settle(&self.tenant, self.expected, real, now),
-            None => lessee.refund(&self.tenant, self.prompt + self.expected, now),
+        let now = self.inner.budgets.now();
+        let mut lessee = self.inner.budgets.lessee();
+        match self.generated {
+            Some(generated) => lessee.settle(&self.tenant, self.reserved, generated, now),
+            None => lessee.refund(&self.tenant, self.prompt + self.reserved, now),
         }
     }
 }
@@ -88,6 +143,11 @@ impl Drop for Charge {
 impl Budgets {
     fn now(&self) -> Duration {
         self.began.elapsed()
+    }
+
+    /// Serializes the lease requests of one tenant.
+    async fn lock_renewal(&self, tenant: &str) -> tokio::sync::MutexGuard<'_, ()> {
+        self.desks[self.hasher.hash_one(tenant) as usize % DESKS].lock().await
     }
 
     fn lessee(&self) -> MutexGuard<'_, Lessee> {
@@ -101,35 +161,51 @@ pub(super) fn standing(budgets: &Budgets, tenant: &str, per_minute: u64) -> Opti
 }
 
 /// Pays for a request, if its tenant has a budget.
-pub(super) async fn pay(inner: &Inner, call: &Call) -> Result<Option<Charge>, GenerateError> {
+pub(super) async fn pay(inner: &Arc<Inner>, call: &Call, context_length: u32) -> Result<Option<Charge>, GenerateError> {
     if call.budget == 0 {
         return Ok(None);
     }
     let budgets = &inner.budgets;
     let tenant = call.tenant.as_str();
-    let prompt = call.spec.prompt.len() as u64;
-    let answer_max = u64::from(call.spec.choices).saturating_mul(u64::from(call.spec.stop.tokens_max));
-    let expected = budgets.lessee().answer_expected(tenant, answer_max, budgets.now());
+    let spec = &call.spec;
+    let prompt = if call.part.prompt_paid { 0 } else { spec.prompt.len() as u64 };
+    let limit = OutputLimit {
+        tokens: u64::from(spec.stop.tokens_max),
+        fills_context: spec.prompt.len() + spec.stop.tokens_max as usize >= context_length as usize,
+    };
+    let reserved = u64::from(spec.choices) * budgets.lessee().reservation(tenant, call.budget, limit, budgets.now());
+    if call.part.spare_only && spec.choices > 1 && reserved as f64 > burst(call.budget as f64) {
+        // The gateway then dispatches the choices one by one, each with its own admission check.
+        return Err(GenerateError::Overloaded { retry_after_ms: AGAIN_MS });
+    }
     let (mut turn, mut asks) = (None, 0);
     loop {
-        let spend = budgets.lessee().spend(tenant, prompt + expected, budgets.now());
+        let spend = budgets.lessee().spend(tenant, prompt + reserved, budgets.now());
         match spend {
             Spend::Paid => break,
             Spend::Denied(wait) => return Err(refused(tenant, wait.as_millis())),
             Spend::Ask { .. } if turn.is_none() => {
-                let desk = budgets.hasher.hash_one(tenant) as usize % DESKS;
                 // Whoever was before may have brought enough, so look again.
-                turn = Some(budgets.desks[desk].lock().await);
+                turn = Some(budgets.lock_renewal(tenant).await);
             }
             Spend::Ask { .. } if asks == ASKS_MAX => return Err(refused(tenant, u128::from(AGAIN_MS))),
-            Spend::Ask { owed, want } => {
+            Spend::Ask { want, .. } => {
                 asks += 1;
-                let ask = LeaseAsk { tenant: tenant.to_owned(), per_minute: call.budget, want, owed };
+                let ask = LeaseAsk { want, ..budgets.lessee().lease_request(tenant, call.budget, budgets.now()) };
                 renew(inner, &ask).await;
             }
         }
     }
-    Ok(Some(Charge { budgets: budgets.clone(), tenant: tenant.to_owned(), prompt, expected, answer: None }))
+    Ok(Some(Charge {
+        inner: inner.clone(),
+        tenant: tenant.to_owned(),
+        per_minute: call.budget,
+        prompt,
+        reserved,
+        generated: None,
+        unfinished: (0..spec.choices).collect(),
+        gateways: None,
+    }))
 }
 
 /// Asks the owner for the next lease; without one, takes this client's own part.
@@ -141,8 +217,12 @@ async fn renew(inner: &Inner, ask: &LeaseAsk) {
         return;
     }
     metrics::counter!(Metric::BudgetLeases.name(), "outcome" => "alone").increment(1);
-    let gateways = inner.view.mesh().snapshot().routable(InstanceKind::Gateway).count();
+    let gateways = count_gateways(inner);
     budgets.lessee().alone(&ask.tenant, ask.per_minute, gateways, budgets.now());
+}
+
+fn count_gateways(inner: &Inner) -> usize {
+    inner.view.mesh().snapshot().routable(InstanceKind::Gateway).count().max(1)
 }
 
 async fn lease(inner: &Inner, ask: &LeaseAsk) -> Option<Lease> {

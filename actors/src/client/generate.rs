@@ -2,37 +2,39 @@
 //!
 //! Called by [`super::ClusterClient::generate`]. The way from there is [`super::journey`].
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc};
 
 use starling_cluster::stream::Context;
+use starling_ids::RequestId;
 use tokio::time::{Instant, timeout_at};
 use twox_hash::XxHash3_64;
 
 use super::{Call, GenerateStream, Inner, REACH_WAIT, budget::pay, journey::Journey, question::Hashing};
 use crate::{
-    generate::{GenerateError, ServedModel},
+    generate::{GenerateError, NO_DEADLINE, ServedModel},
     route::{versions, wishes::Wishes},
 };
 
 pub(super) async fn generate(inner: &Arc<Inner>, mut call: Call) -> Result<GenerateStream, GenerateError> {
-    let deadline = Instant::now() + call.time_left.min(Duration::from_secs(86_400));
+    let deadline = Instant::now() + call.time_left.min(NO_DEADLINE);
     inner.view.reach(&call.spec.model, deadline.min(Instant::now() + REACH_WAIT)).await;
     let ServedModel { card, version, .. } = select_version(inner, &call)?;
     call.spec.version = Some(version);
-    let paid = timeout_at(deadline, pay(inner, &call)).await;
+    let paid = timeout_at(deadline, pay(inner, &call, card.context_length)).await;
     let charge = paid.map_err(|_| GenerateError::Deadline)??;
     let hashing = Hashing::of(&call.spec, &card);
     let ask = hashing.question(&call);
-    let mut context = Context::new(call.request, call.time_left);
+    // Workers identify migrations and KV transfers by this id, so each call of a batch needs its own.
+    let id = RequestId(call.request.0 ^ (u128::from(call.part.index) << 96));
+    let mut context = Context::new(id, call.time_left);
     context.trace_parent = call.trace_parent;
     context.baggage = call.baggage;
     context.tenant = call.tenant;
     context.priority = call.priority;
     let mut journey = Journey::new(inner.clone(), (ask, hashing), call.spec, context, deadline);
-    journey.charge = charge;
     journey.slip = call.slip;
     let (opened, routed) = journey.begin().await?;
-    Ok(GenerateStream::new(opened, routed, journey))
+    Ok(GenerateStream::new(opened, routed, journey).metered(charge))
 }
 
 /// Selects the model version for a call: the one it names, or else one whose context fits the prompt.

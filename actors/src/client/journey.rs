@@ -15,7 +15,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{
     Inner, REACH_WAIT,
-    budget::Charge,
     outcome::{Tries, is_fault},
     question::Hashing,
     route::{Hold, Routed, route},
@@ -59,8 +58,6 @@ pub(super) struct Journey {
     pub(super) begun: Instant,
     /// Workers lost so far.
     pub(super) losses: u32,
-    /// What its tenant paid, if it has a budget.
-    pub(super) charge: Option<Charge>,
     /// Where decisions are written down, if anywhere.
     pub(super) slip: Option<Slip>,
     fruitless: u32,
@@ -88,8 +85,7 @@ impl Journey {
         deadline: Instant,
     ) -> Self {
         let (begun, losses, fruitless) = (Instant::now(), 0, 0);
-        let (charge, slip, moves) = (None, None, None);
-        Self { inner, ask, hashing, spec, context, deadline, begun, losses, charge, slip, fruitless, moves }
+        Self { inner, ask, hashing, spec, context, deadline, begun, losses, slip: None, fruitless, moves: None }
     }
 
     /// A worker that takes the request, and its stream.
@@ -97,7 +93,8 @@ impl Journey {
         self.inner.failures.request();
         let found = timeout_at(self.deadline, self.find_or_wait()).await;
         let found = found.map_err(|_| GenerateError::Deadline)??;
-        self.charge.iter_mut().for_each(Charge::taken);
+        // Failover and migration of an accepted request may queue.
+        self.ask.spare_only = false;
         Ok(found)
     }
 
@@ -120,7 +117,6 @@ impl Journey {
 
     /// Takes note of what an answer said, so that it can go on elsewhere.
     pub(super) fn said(&mut self, frame: &GenerateFrame) {
-        self.charge.iter_mut().for_each(|charge| charge.answered(frame.tokens.len()));
         if self.spec.so_far.is_empty() {
             self.spec.so_far.resize_with(self.spec.choices as usize, SoFar::default);
         }
@@ -170,7 +166,6 @@ impl Journey {
             spec: self.spec.clone(),
             context: self.context.clone(),
             moves: Some(moves),
-            charge: None,
             slip: self.slip.clone(),
             ..*self
         };

@@ -51,7 +51,9 @@ pub struct Call {
     pub request: RequestId,
     /// What is asked for.
     pub spec: GenerateSpec,
-    /// Time left for all of it, acceptance and answer.
+    /// Its role among the calls that share `request`.
+    pub part: BatchPart,
+    /// Time left until the total timeout, or [`crate::generate::NO_DEADLINE`].
     pub time_left: Duration,
     /// W3C `traceparent`, when the client sent one.
     pub trace_parent: Option<String>,
@@ -71,6 +73,17 @@ pub struct Call {
     pub wishes: Wishes,
     /// Where the decisions are written down, for one who wants to know them.
     pub slip: Option<Slip>,
+}
+
+/// Describes one call of a request with several prompts or choices. The default is a standalone request.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct BatchPart {
+    /// Unique among the calls of the request.
+    pub index: u32,
+    /// Run only on spare capacity: never queue, and fail with [`GenerateError::Overloaded`] when there is none.
+    pub spare_only: bool,
+    /// Another call with the same prompt pays for the prompt tokens.
+    pub prompt_paid: bool,
 }
 
 /// The cluster as a client sees it. Cheap to clone.

@@ -18,6 +18,7 @@ use crate::{
     route::{
         catalog::{Catalog, CatalogWorker},
         fallback::two_choices,
+        queue::rooms::spare_limit,
         receipt::Receipt,
         slots::{rank, slot_of},
     },
@@ -216,6 +217,11 @@ fn choose(inner: &Inner, catalog: &Catalog, ask: &RouteRequest) -> Option<RouteR
     let works = |worker: &&CatalogWorker| inner.failures.allows(&worker.id, worker.incarnation);
     if workers.iter().any(works) {
         workers.retain(works);
+    }
+    if ask.spare_only {
+        workers.retain(|worker| {
+            inner.own.of(&worker.id, worker.incarnation) + ask.choices <= spare_limit(worker.limits.sequences_max)
+        });
     }
     let lives = workers.iter().map(|worker| (&worker.id, worker.incarnation));
     let known = match &inner.knowledge {

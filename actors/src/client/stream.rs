@@ -19,6 +19,7 @@ use starling_ids::{AttemptId, Incarnation, Metric, WorkerId};
 use tokio::time::Instant;
 
 use super::{
+    budget::Charge,
     journey::Journey,
     moving::{Next, begins_at, count},
     outcome::{is_fault, lost},
@@ -74,6 +75,14 @@ impl GenerateStream {
             Some((item, reader))
         });
         Self { worker, incarnation, hit_blocks, frames: frames.boxed() }
+    }
+
+    /// Charges the output to the tenant's rate limit, if it has one.
+    pub(super) fn metered(self, charge: Option<Charge>) -> Self {
+        match charge {
+            Some(charge) => Self { frames: charge.meter(self.frames), ..self },
+            None => self,
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use starling_ids::{BlockHash, Metric, ModelId, RequestId, WorkerId};
 use starling_kv::index::{Holder, Overlap};
 use tokio::sync::{Notify, oneshot};
 
-use super::{Reserved, ShardRules};
+use super::{NO_SPARE, Reserved, ShardRules};
 use crate::{
     generate::{RouteRequest, TENANT, VersionedModel, WISHES},
     indexer::knowledge::Knowledge,
@@ -265,17 +265,26 @@ impl Mind {
         }
         let Some(desk) = self.desks.desk(&model) else { return (Answer::Refused(unserved(&model)), Vec::new()) };
         let seen = self.seen.entry(model.name.clone()).or_default();
-        if !request.begun && request.exclude.is_empty() && request.leaves.is_none() {
+        let is_new = !request.begun && request.exclude.is_empty() && request.leaves.is_none();
+        if is_new && !request.spare_only {
             seen.arrived(request.prompt_tokens);
         }
         let had_turn = request.begun || !request.exclude.is_empty();
         let nobody_waits = self.queues.get(&model).is_none_or(Queue::is_empty);
         if (had_turn || nobody_waits)
+            && (!request.spare_only || desk.has_spare_capacity(&question.ask(), now))
             && let Some(decision) =
                 turns::decide(desk, &*self.knowledge, (question.ask(), Duration::ZERO), overlaps, now)
         {
+            if is_new && request.spare_only {
+                seen.arrived(request.prompt_tokens);
+            }
             seen.granted(request.hashes.len(), decision.hit_blocks);
             return (Answer::Granted(told(desk, request, decision)), Vec::new());
+        }
+        if request.spare_only {
+            let fault = Fault::new(FaultKind::Overloaded, "no worker has spare capacity");
+            return (Answer::Refused(Fault { param: Some(NO_SPARE.to_owned()), ..fault }), Vec::new());
         }
         let nobody = !desk.anyone_for(&question.ask());
         if nobody || !request.may_wait {
@@ -284,7 +293,8 @@ impl Mind {
         // Who refused for want of room may have some when the turn comes.
         question.request.exclude.clone_from(&question.request.failed);
         let held_back = if nobody_waits || had_turn { desk.held_back() } else { HeldBack::Turn };
-        let claim = turns::claim(desk, &*self.knowledge, &question.ask(), overlaps, rights(&question));
+        let mut claim = turns::claim(desk, &*self.knowledge, &question.ask(), overlaps, rights(&question));
+        claim.has_capacity = desk.has_room(now) && desk.has_room_for(&question.ask(), now);
         let queue = self.queues.entry(model.clone()).or_insert_with(|| Queue::new(self.config.clone()));
         let (to, turn) = oneshot::channel();
         let (place, displaced) = match queue.offer_held_back(claim, held_back, Asked { question, to }, now) {

@@ -147,6 +147,7 @@ async fn every_decision_can_be_explained() {
     let call = crate::client::Call {
         request,
         spec: spec(prompt(1, 60), 1),
+        part: Default::default(),
         time_left: Duration::from_secs(5),
         trace_parent: None,
         baggage: Default::default(),

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use starling_cluster::stream::{Context, Fault, FaultKind, Incoming, StreamHandler};
-use starling_engine::SubmitError;
+use starling_engine::{SubmitError, sidecar::Dialect};
 use starling_ids::{Metric, TokenId};
 use starling_kv::hash::HashSeed;
 use tokio::{
@@ -88,6 +88,9 @@ async fn admit(shared: &Arc<WorkerShared>, context: &Context, body: &[u8]) -> Re
     let request: WorkerRequest = rmp_serde::from_slice(body)
         .map_err(|error| Fault::new(FaultKind::Invalid, format!("the request cannot be read: {error}")))?;
     let port = check(shared, &request)?;
+    if request.spec.cache_salt.is_some() {
+        check_cache_isolation(&shared.engine, &context.tenant)?;
+    }
     prepare(shared, request.spec.guide.as_ref()).await?;
     let in_flight = InFlightGuard::new(shared);
     // Counted first, then looked at again: a drain that begins between the two sees the count or is seen here.
@@ -240,6 +243,19 @@ fn check(shared: &WorkerShared, request: &WorkerRequest) -> Result<Arc<Port>, Fa
         return Err(overloaded("the queue is full"));
     }
     Ok(port)
+}
+
+/// Rejects a salted request that the engine cannot isolate.
+fn check_cache_isolation(engine: &str, tenant: &str) -> Result<(), Fault> {
+    let remedy = match engine.parse() {
+        // llama.cpp isolates by disabling its cache for all requests, which an anonymous client must not trigger.
+        Ok(Dialect::LlamaCpp | Dialect::OpenAi) if tenant.is_empty() => "omit `cache_salt`",
+        Ok(Dialect::OpenAi) => {
+            "to share it, set cache-group=public for this key in --api-keys-file and omit `cache_salt`"
+        }
+        _ => return Ok(()),
+    };
+    Err(invalid(format!("engine {engine} cannot isolate its prefix cache; {remedy}"), "cache_salt"))
 }
 
 /// Frames a request can produce at most: one a token, and an end for each choice.

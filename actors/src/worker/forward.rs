@@ -25,7 +25,7 @@ use super::{
     publisher::{SubscriberId, encode},
 };
 use crate::{
-    generate::WayNote,
+    generate::{NO_DEADLINE, WayNote},
     report::{LoadReport, WorkerNews},
 };
 
@@ -128,7 +128,7 @@ pub(crate) async fn forward(stream: RequestStream) {
     let RequestStream { mut outbox, tx, rx, mut cancel, in_flight, deadline, leave } = stream;
     let (mut wish, live) = leave.unzip();
     let Some(sender) = tx.0.as_ref() else { return };
-    let late = sleep_until(deadline.unwrap_or_else(|| Instant::now() + Duration::from_secs(86_400)));
+    let late = sleep_until(deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE));
     tokio::pin!(late);
     let mut keep_alive = interval_at(Instant::now() + KEEP_ALIVE, KEEP_ALIVE);
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);

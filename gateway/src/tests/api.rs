@@ -225,7 +225,7 @@ async fn a_busy_cluster_is_a_503_that_says_when() {
 #[tokio::test]
 async fn keys_are_asked_for_when_there_are_any() {
     let config =
-        GatewayConfig { api_keys: vec!["key-number-one".into(), "key-number-two".into()], ..Default::default() };
+        GatewayConfig { api_keys: vec!["key-number-one".into(), "key-number-two".into()].into(), ..Default::default() };
     let local = Local::with(&hello(), config);
     assert_eq!(local.get("/v1/models").await.status, 401);
     let refused = local.chat(json!({})).await;
@@ -250,7 +250,7 @@ async fn a_tenant_over_its_part_is_a_429_that_says_when() {
 async fn a_key_says_whose_a_request_is_and_how_urgent_it_may_be() {
     let cluster = hello();
     let caller = Caller { tenant: "search".into(), weight: 4, priority_min: -10, budget: 600, ..Caller::default() };
-    let api_keys = vec![ApiKey { key: "key-of-search".into(), caller }];
+    let api_keys = vec![ApiKey { key: "key-of-search".into(), caller }].into();
     let local = Local::with(&cluster, GatewayConfig { api_keys, ..Default::default() });
     let ask = async |priority: &str, extra: Value| {
         let request = Request::post("/v1/chat/completions")

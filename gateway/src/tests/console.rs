@@ -44,7 +44,7 @@ async fn data_that_do_not_exist_are_not_found() {
 #[tokio::test]
 async fn with_keys_the_cluster_is_shown_to_keys_with_the_scope_alone() {
     let seeing = Caller { scopes: vec![Scope::View], ..Caller::default() };
-    let api_keys = vec![ApiKey::from("plain-key"), ApiKey { key: "seeing-key".into(), caller: seeing }];
+    let api_keys = vec![ApiKey::from("plain-key"), ApiKey { key: "seeing-key".into(), caller: seeing }].into();
     let config = GatewayConfig { api_keys, ..GatewayConfig::default() };
     let local = Local::with(&Cluster::serving(vec![], |_| Plan::frames(vec![])), config);
     for (key, status) in [(None, 401), (Some("wrong-key"), 401), (Some("plain-key"), 403), (Some("seeing-key"), 200)] {

@@ -47,7 +47,7 @@ fn cluster() -> Arc<Cluster> {
 fn config(tenants: &[&str], limits: Limits) -> GatewayConfig {
     let key =
         |name: &&str| ApiKey { key: (*name).into(), caller: Caller { tenant: (*name).into(), ..Caller::default() } };
-    GatewayConfig { limits, api_keys: tenants.iter().map(key).collect(), ..GatewayConfig::default() }
+    GatewayConfig { limits, api_keys: tenants.iter().map(key).collect::<Vec<_>>().into(), ..GatewayConfig::default() }
 }
 
 fn request(tenant: &str, body: impl Into<Body>) -> Request<Body> {

@@ -60,7 +60,7 @@ async fn wishes_need_a_scope_and_are_never_ignored() {
         key("key-that-pins", &[Scope::Pin]),
         key("key-for-all", &[Scope::Pin, Scope::Select]),
     ];
-    let local = Local::with(&cluster, GatewayConfig { api_keys: keys, ..Default::default() });
+    let local = Local::with(&cluster, GatewayConfig { api_keys: keys.into(), ..Default::default() });
     for (key, header, value, status) in [
         ("key-without", "x-starling-worker", "box/0", 403),
         ("key-without", "x-starling-select", "zone=north", 403),

@@ -65,6 +65,12 @@ impl Answers {
         self.open == 0
     }
 
+    /// Whether one choice has a finish reason.
+    #[must_use]
+    pub fn is_finished(&self, choice: u32) -> bool {
+        self.choices.get(choice as usize).is_some_and(|choice| choice.finish().is_some())
+    }
+
     /// Prompt tokens that came from a cache.
     #[must_use]
     pub fn cached_tokens(&self) -> u64 {

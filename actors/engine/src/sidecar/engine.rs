@@ -62,6 +62,8 @@ pub(super) struct SidecarEngine {
     totals: EngineLoad,
     /// When a first token last came.
     first: Option<Instant>,
+    /// Whether the server's cache may hold a salted prompt.
+    served_salted: bool,
     watchdog: ServerWatchdog,
     /// Cancels the latest probe request when dropped.
     probe: Option<oneshot::Sender<()>>,
@@ -101,6 +103,7 @@ impl SidecarEngine {
             faults: HashMap::new(),
             totals: EngineLoad::default(),
             first: None,
+            served_salted: false,
             watchdog: ServerWatchdog::new(options.stall),
             probe: None,
             capabilities,
@@ -188,7 +191,8 @@ impl SidecarEngine {
             priority: 0,
             guide: None,
         };
-        let setting = Setting { model: self.facts.model.as_deref(), words: &self.words, seed };
+        let setting =
+            Setting { model: self.facts.model.as_deref(), words: &self.words, seed, served_salted: self.served_salted };
         let Ok(call) = dialect::write(self.dialect, &request, &setting) else { return };
         let Ok(io) = &self.io else { return };
         let reader = dialect::reader(self.dialect, &request, &self.words);
@@ -291,7 +295,13 @@ impl SidecarEngine {
             let room = self.context().saturating_sub(request.prompt.len());
             request.stop.tokens_max = request.stop.tokens_max.min(u32::try_from(room).unwrap_or(u32::MAX)).max(1);
             let (seed, id) = (self.capabilities.card.hash_seed, request.id);
-            let setting = Setting { model: self.facts.model.as_deref(), words: &self.words, seed };
+            self.served_salted |= request.hash_seed != seed;
+            let setting = Setting {
+                model: self.facts.model.as_deref(),
+                words: &self.words,
+                seed,
+                served_salted: self.served_salted,
+            };
             let call = match dialect::write(self.dialect, &request, &setting) {
                 Ok(call) => call,
                 Err(reason) => {

@@ -336,14 +336,25 @@ fn what_is_too_much_waits_here_by_priority() {
 }
 
 #[test]
+fn llama_cpp_prompt_cache_is_disabled_once_it_holds_a_salted_prompt() {
+    let server = Foreign::start();
+    let mut rig = Rig::up(Dialect::LlamaCpp, &server);
+    for (id, hash_seed) in [(1, rig.seed), (2, HashSeed(6)), (3, rig.seed)] {
+        rig.engine.submit(SequenceRequest { hash_seed, ..request(id, &prompt(3)) }).expect("accepted");
+        rig.until("the sequence finishes", |rig| {
+            rig.deltas.iter().any(|delta| delta.id == SequenceId(id) && delta.finish.is_some())
+        });
+    }
+    let flags: Vec<bool> = server.calls().iter().filter_map(|(_, body)| body["cache_prompt"].as_bool()).collect();
+    assert_eq!(flags, [true, false, false]);
+}
+
+#[test]
 fn what_a_server_cannot_be_given_is_refused() {
     let server = Foreign::start();
     let mut rig = Rig::up(Dialect::LlamaCpp, &server);
     let seed = rig.seed;
     let of = |request: SequenceRequest| SequenceRequest { hash_seed: seed, ..request };
-    let salted = request(1, &prompt(3));
-    let error = SubmitError::Unsupported { param: "cache_salt", engine: "llama.cpp" };
-    assert_eq!(rig.engine.submit(salted), Err(error));
     assert_eq!(rig.engine.submit(of(request(1, &[]))), Err(SubmitError::Empty));
     assert_eq!(rig.engine.submit(of(request(1, &[258]))), Err(SubmitError::UnknownToken { id: 258, vocab: 258 }));
     let long = rig.engine.submit(of(request(1, &prompt(8_192))));

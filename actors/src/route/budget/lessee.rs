@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
-use super::{Bucket, LEASE, Lease, Standing, burst};
+use super::{Bucket, LEASE, Lease, LeaseAsk, OVERDRAFT_S, Standing, burst};
 
 /// Tenants remembered.
 pub const TENANTS_MAX: usize = 16_384;
@@ -33,10 +33,23 @@ pub enum Spend {
     Denied(Duration),
 }
 
+/// The most output that one choice can generate.
+#[derive(Debug, Clone, Copy)]
+pub struct OutputLimit {
+    /// Its `max_tokens`.
+    pub tokens: u64,
+    /// The limit is the rest of the context, as when the client omits `max_tokens`.
+    pub fills_context: bool,
+}
+
 #[derive(Debug)]
 struct Account {
     /// Tokens leased and not spent; below zero what is owed.
     balance: i64,
+    /// The part of the debt that running requests generated beyond their reservations.
+    overdraft: u64,
+    /// When tokens were last charged.
+    charged_at: Duration,
     until: Duration,
     denied_until: Duration,
     /// When the last lease was asked for, and what it brought.
@@ -52,6 +65,23 @@ struct Account {
 }
 
 impl Account {
+    fn debt(&self) -> u64 {
+        self.balance.min(0).unsigned_abs()
+    }
+
+    /// Voids the rest of an expired lease.
+    fn expire(&mut self, now: Duration) {
+        if now >= self.until {
+            self.balance = self.balance.min(0);
+        }
+    }
+
+    fn charge(&mut self, tokens: u64, now: Duration) {
+        self.balance = self.balance.saturating_sub_unsigned(tokens);
+        self.spent = self.spent.saturating_add(tokens);
+        self.charged_at = now;
+    }
+
     /// What the next lease should bring: as much as was spent of the last one, twice that when it was used up at once. So a
     /// busy client asks about once in [`BUSY`], and an idle one holds little that others could spend.
     fn next_size(&self, now: Duration) -> u64 {
@@ -73,12 +103,9 @@ impl Lessee {
     /// Pays for one request of so many tokens, or says what to do.
     pub fn spend(&mut self, tenant: &str, tokens: u64, now: Duration) -> Spend {
         let account = self.account(tenant, now);
-        if now >= account.until {
-            account.balance = account.balance.min(0);
-        }
+        account.expire(now);
         if account.balance > 0 {
-            account.balance = account.balance.saturating_sub_unsigned(tokens);
-            account.spent = account.spent.saturating_add(tokens);
+            account.charge(tokens, now);
             return Spend::Paid;
         }
         if now < account.denied_until {
@@ -92,9 +119,8 @@ impl Lessee {
     /// The owner answered an ask that was sent at `asked`.
     pub fn leased(&mut self, tenant: &str, lease: Lease, asked: Duration) {
         let account = self.account(tenant, asked);
-        if asked >= account.until {
-            account.balance = account.balance.min(0);
-        }
+        account.expire(asked);
+        account.overdraft = account.overdraft.saturating_sub(lease.tokens);
         account.balance = account.balance.saturating_add_unsigned(lease.tokens);
         account.left = Some((asked, lease.left));
         // Counted from the question: the owner took the tokens out after it.
@@ -111,10 +137,11 @@ impl Lessee {
         let part = per_minute as f64 / gateways.max(1) as f64;
         let account = self.account(tenant, now);
         let bucket = account.own.get_or_insert_with(|| Bucket::new(part, now));
-        bucket.fill(part, now);
+        let overflow = bucket.fill(part, now).min(now.saturating_sub(account.charged_at).as_secs_f64() * part / 60.0);
         let whole = bucket.level.floor().max(0.0) as u64;
         bucket.take(whole);
-        self.leased(tenant, Lease { tokens: whole, retry_after_ms: 1_000, left: 0 }, now);
+        let tokens = whole + account.debt().min(overflow as u64);
+        self.leased(tenant, Lease { tokens, retry_after_ms: 1_000, left: 0 }, now);
     }
 
     /// How a tenant's budget of so many tokens per minute stands.
@@ -142,17 +169,64 @@ impl Lessee {
         (self.account(tenant, now).answer.ceil() as u64).min(tokens_max)
     }
 
+    /// Output tokens to reserve for one choice at admission: its limit, or an estimate if that is open-ended or more
+    /// than a minute's budget. The estimate is capped so that eight requests fit a burst.
+    pub fn reservation(&mut self, tenant: &str, per_minute: u64, limit: OutputLimit, now: Duration) -> u64 {
+        if !limit.fills_context && limit.tokens <= per_minute {
+            return limit.tokens;
+        }
+        self.answer_expected(tenant, limit.tokens, now).min((burst(per_minute as f64) / 8.0).ceil() as u64)
+    }
+
+    /// Charges output that a running request generated beyond its reservation.
+    pub fn charge_output(&mut self, tenant: &str, tokens: u64, now: Duration) {
+        let account = self.account(tenant, now);
+        account.expire(now);
+        account.charge(tokens, now);
+        account.overdraft = account.overdraft.saturating_add(tokens).min(account.debt());
+    }
+
+    /// Whether running requests have exhausted the overdraft; `share` is this gateway's part of the tokens per minute.
+    #[must_use]
+    pub fn is_overdrawn(&self, tenant: &str, share: u64) -> bool {
+        self.accounts.get(tenant).is_some_and(|account| account.overdraft as f64 > share as f64 * OVERDRAFT_S / 60.0)
+    }
+
+    /// Whether to repay the overdraft now: once a second, and before truncating a response.
+    #[must_use]
+    pub fn is_renewal_due(&self, tenant: &str, share: u64, now: Duration) -> bool {
+        let Some(account) = self.accounts.get(tenant).filter(|account| account.overdraft > 0) else { return false };
+        account.asked.is_none_or(|(at, _)| at + BUSY <= now) || self.is_overdrawn(tenant, share)
+    }
+
+    /// A lease request that repays the debt and leaves a positive balance.
+    pub fn lease_request(&mut self, tenant: &str, per_minute: u64, now: Duration) -> LeaseAsk {
+        let account = self.account(tenant, now);
+        let owed = account.debt();
+        let debt_age = now.saturating_sub(account.charged_at);
+        LeaseAsk { tenant: tenant.to_owned(), per_minute, want: owed.saturating_add(1), owed, debt_age }
+    }
+
     /// A request that paid for `expected` answer tokens ended with `real` ones.
     pub fn settle(&mut self, tenant: &str, expected: u64, real: u64, now: Duration) {
         let account = self.account(tenant, now);
         account.answer += (real as f64 - account.answer) * ANSWER_PACE;
-        account.balance = account.balance.saturating_add_unsigned(expected).saturating_sub_unsigned(real);
+        account.balance = account.balance.saturating_sub_unsigned(real.saturating_sub(expected));
+        self.refund(tenant, expected.saturating_sub(real), now);
     }
 
-    /// A request that was paid for never reached a worker.
+    /// Returns unused tokens. They stay valid for a lease period, even if the request outlived its own lease.
     pub fn refund(&mut self, tenant: &str, tokens: u64, now: Duration) {
+        if tokens == 0 {
+            return;
+        }
         let account = self.account(tenant, now);
+        account.expire(now);
         account.balance = account.balance.saturating_add_unsigned(tokens);
+        account.overdraft = account.overdraft.min(account.debt());
+        account.spent = account.spent.saturating_sub(tokens);
+        account.until = now + LEASE;
+        account.denied_until = Duration::ZERO;
     }
 
     fn account(&mut self, tenant: &str, now: Duration) -> &mut Account {
@@ -164,6 +238,8 @@ impl Lessee {
         }
         let fresh = || Account {
             balance: 0,
+            overdraft: 0,
+            charged_at: now,
             until: Duration::ZERO,
             denied_until: Duration::ZERO,
             asked: None,

@@ -11,8 +11,11 @@
 //! `k` the owners' lives in that time and the lease before: one more for each owner that dies, moves or is restarted;
 //! `n` the clients' lives and `m` the largest single request. Clients without an owner share the rate evenly among the
 //! gateways that they see, and are together one owner more. Clocks need not agree; one that runs fast adds by as much to the
-//! rate. A request costs what was known of it when it began; when it ends, an answer longer than expected is charged, and what
-//! a shorter one did not use may be spent again.
+//! rate.
+//!
+//! Admission charges the prompt and reserves `max_tokens`; the unused part is refunded. A request without a usable
+//! `max_tokens` reserves an estimate and pays for further output as it is generated. That output may overdraw the bound
+//! by [`OVERDRAFT_S`] seconds of the rate, shared among the gateways, before responses are truncated.
 //!
 //! Called by the client ([`lessee`]) and by router nodes ([`owner`]). Pure: time is an argument.
 
@@ -29,6 +32,9 @@ use twox_hash::XxHash3_64;
 
 /// Seconds of a tenant's rate that may be spent at once.
 pub const BURST_S: f64 = 15.0;
+
+/// Seconds of a tenant's rate that running requests may overdraw. With the burst, this makes one minute.
+pub const OVERDRAFT_S: f64 = 45.0;
 
 /// How long a lease lasts.
 pub const LEASE: Duration = Duration::from_secs(10);
@@ -60,6 +66,9 @@ pub struct LeaseAsk {
     /// Of these, tokens already spent.
     #[serde(default)]
     pub owed: u64,
+    /// Time since the debt last grew.
+    #[serde(default)]
+    pub debt_age: Duration,
 }
 
 /// What the owner answers.
@@ -98,10 +107,13 @@ impl Bucket {
         Self { level: burst(per_minute), at: now }
     }
 
-    fn fill(&mut self, per_minute: f64, now: Duration) {
+    /// Refills the bucket and returns the tokens that overflowed.
+    fn fill(&mut self, per_minute: f64, now: Duration) -> f64 {
         let passed = now.saturating_sub(self.at).as_secs_f64();
         self.at = self.at.max(now);
-        self.level = (self.level + passed * per_minute / 60.0).min(burst(per_minute));
+        let level = self.level + passed * per_minute / 60.0;
+        self.level = level.min(burst(per_minute));
+        level - self.level
     }
 
     fn take(&mut self, tokens: u64) -> bool {
@@ -113,6 +125,6 @@ impl Bucket {
     }
 }
 
-fn burst(per_minute: f64) -> f64 {
+pub(crate) fn burst(per_minute: f64) -> f64 {
     (per_minute * BURST_S / 60.0).max(1.0)
 }

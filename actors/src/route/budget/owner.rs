@@ -23,10 +23,14 @@ impl Owner {
             self.make_room();
         }
         let bucket = self.buckets.entry(ask.tenant.clone()).or_insert_with(|| Bucket::new(per_minute, now));
-        bucket.fill(per_minute, now);
+        // Refill that overflowed while the debt was outstanding repays it, so debt does not outlast an idle period.
+        let overflow = bucket.fill(per_minute, now).min(ask.debt_age.as_secs_f64() * per_minute / 60.0);
+        let repaid = ask.owed.min(overflow as u64);
+        let want = ask.want.saturating_sub(repaid);
         let whole = bucket.level.floor().max(0.0) as u64;
-        let tokens = if whole >= ask.want.saturating_mul(2) { ask.want } else { ask.want.min(whole.div_ceil(2)) };
-        bucket.take(tokens);
+        let taken = want.min(whole.div_ceil(2));
+        bucket.take(taken);
+        let tokens = repaid + taken;
         // Somebody who owes needs more than the debt before anything is let in.
         let lacking = if tokens > ask.owed { 0 } else { ask.owed + 1 - tokens };
         let wait_s = lacking as f64 * 60.0 / per_minute.max(1.0);

@@ -8,7 +8,7 @@ use starling_ids::NodeId;
 
 use super::{
     BURST_S, LEASE, Lease, LeaseAsk,
-    lessee::{Lessee, Spend},
+    lessee::{Lessee, OutputLimit, Spend},
     owner::Owner,
     owners,
 };
@@ -25,7 +25,7 @@ const TICK_MS: u64 = 20;
 const WINDOW_MS: u64 = 60_000;
 
 fn asked(per_minute: u64) -> LeaseAsk {
-    LeaseAsk { tenant: "t".to_owned(), per_minute, want: 0, owed: 0 }
+    LeaseAsk { tenant: "t".to_owned(), per_minute, want: 0, owed: 0, debt_age: Duration::ZERO }
 }
 
 fn ms(value: u64) -> Duration {
@@ -393,4 +393,54 @@ fn a_client_knows_how_its_budget_stands() {
     lessee.leased("t", Lease { tokens: 0, retry_after_ms: 3_000, left: 0 }, ms(2_000));
     assert_eq!(standing(&lessee, 2_000), (0, 17));
     assert_eq!(standing(&lessee, 60_000), (130, 2), "what is owed is still to be paid");
+}
+
+fn renew(lessee: &mut Lessee, owner: &mut Owner, now: Duration) {
+    let lease = owner.grant(&lessee.lease_request("t", 6_000, now), now);
+    lessee.leased("t", lease, now);
+}
+
+#[test]
+fn debt_is_repaid_while_the_tenant_is_idle() {
+    for (idle_ms, admitted) in [(30_000, false), (90_000, true)] {
+        let mut lessee = Lessee::default();
+        let mut owner = Owner::default();
+        renew(&mut lessee, &mut owner, ms(0));
+        assert_eq!(lessee.spend("t", 6_000, ms(0)), Spend::Paid);
+        renew(&mut lessee, &mut owner, ms(idle_ms));
+        assert_eq!(lessee.spend("t", 1, ms(idle_ms)) == Spend::Paid, admitted);
+    }
+}
+
+#[test]
+fn unused_reservation_is_refunded_after_its_lease_expired() {
+    let mut lessee = Lessee::default();
+    lessee.leased("t", Lease { tokens: 1_000, retry_after_ms: 0, left: 0 }, ms(0));
+    assert_eq!(lessee.spend("t", 1_000, ms(0)), Spend::Paid);
+    lessee.settle("t", 1_000, 10, LEASE * 2);
+    assert_eq!(lessee.spend("t", 900, LEASE * 2), Spend::Paid);
+}
+
+#[test]
+fn output_below_the_rate_is_never_truncated() {
+    let mut lessee = Lessee::default();
+    let mut owner = Owner::default();
+    for now in (0..600_000).step_by(100).map(ms) {
+        lessee.charge_output("t", 9, now);
+        if lessee.is_renewal_due("t", 6_000, now) {
+            renew(&mut lessee, &mut owner, now);
+        }
+        assert!(!lessee.is_overdrawn("t", 6_000), "at {now:?}");
+    }
+}
+
+#[test]
+fn requests_without_max_tokens_run_in_parallel_even_after_long_responses() {
+    let mut lessee = Lessee::default();
+    lessee.settle("t", 100_000, 100_000, ms(0));
+    lessee.leased("t", Lease { tokens: 1_500, retry_after_ms: 0, left: 0 }, ms(0));
+    let reserved = lessee.reservation("t", 6_000, OutputLimit { tokens: 4_000, fills_context: true }, ms(0));
+    for _ in 0..8 {
+        assert_eq!(lessee.spend("t", reserved, ms(0)), Spend::Paid);
+    }
 }

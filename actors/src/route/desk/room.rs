@@ -8,7 +8,12 @@ use starling_ids::WorkerId;
 use starling_kv::index::{Holder, Overlap};
 
 use super::{
-    super::{below::Below, fleet::Slot, policy::Question, queue::rooms::HeldBack},
+    super::{
+        below::Below,
+        fleet::Slot,
+        policy::Question,
+        queue::rooms::{HeldBack, spare_limit},
+    },
     Ask, Desk, Ticket,
 };
 
@@ -51,6 +56,18 @@ impl Desk {
     pub fn has_room_for(&mut self, ask: &Ask<'_>, now: Duration) -> bool {
         self.list(ask, 0, now);
         !self.eligible.is_empty()
+    }
+
+    /// Whether an eligible worker can run the request and still keep headroom for new arrivals: a quarter of its
+    /// sequence slots and KV blocks, and less than one step of queued prefill.
+    pub fn has_spare_capacity(&mut self, ask: &Ask<'_>, now: Duration) -> bool {
+        self.list(ask, 0, now);
+        self.eligible.iter().any(|&slot| {
+            let limits = self.fleet.places[slot];
+            self.fleet.in_flight(slot).saturating_add(ask.choices.max(1)) <= spare_limit(limits.sequences)
+                && self.fleet.queued_tokens(slot) < u64::from(limits.step_tokens)
+                && (limits.blocks == 0 || self.fleet.blocks(slot) <= u64::from(spare_limit(limits.blocks)))
+        })
     }
 
     /// Whether some worker may have a request at all, with room or without: one that has not failed it.

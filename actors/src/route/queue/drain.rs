@@ -1,7 +1,7 @@
 //! How fast a queue drains, measured while something waits: tokens per second, the last ones counting most.
 //!
-//! Called by [`super::Queue`]. While nothing waits the pace is that of arrivals and says nothing about the workers, so that
-//! time is left out. Pure: time is an argument.
+//! The estimate describes one backlog and is discarded when the queue empties, so a rate learned under overload never
+//! rejects a later request. Pure: time is an argument.
 
 use std::time::Duration;
 
@@ -30,12 +30,6 @@ impl Drain {
         self.since.get_or_insert(now);
     }
 
-    /// Nobody does.
-    pub(super) fn pause(&mut self, now: Duration) {
-        self.pass(now);
-        self.since = None;
-    }
-
     /// So many tokens were handed to a worker.
     pub(super) fn note(&mut self, tokens: u64, now: Duration) {
         self.pass(now);
@@ -51,7 +45,8 @@ impl Drain {
         Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX)
     }
 
-    fn pass(&mut self, now: Duration) {
+    /// Advances the moving average to `now`.
+    pub(super) fn pass(&mut self, now: Duration) {
         let Some(since) = self.since.replace(now) else {
             self.since = None;
             return;
@@ -71,23 +66,6 @@ mod tests {
 
     const fn ms(value: u64) -> Duration {
         Duration::from_millis(value)
-    }
-
-    #[test]
-    fn the_pace_is_that_of_the_time_in_which_somebody_waited() {
-        let mut drain = Drain::default();
-        assert_eq!(drain.time_for(1_000), Duration::ZERO);
-        for busy in 0..40 {
-            // Half of each second nothing waits.
-            let begins = ms(busy * 1_000);
-            drain.resume(begins);
-            for step in 1..=5 {
-                drain.note(100, begins + ms(step * 100));
-            }
-            drain.pause(begins + ms(500));
-        }
-        let second = drain.time_for(1_000).as_secs_f64();
-        assert!((0.9..1.1).contains(&second), "{second}");
     }
 
     #[test]

@@ -26,6 +26,8 @@ pub struct Claim {
     pub deadline: Duration,
     /// It had begun and lost its worker: it goes before all classes and is always let in.
     pub begun: bool,
+    /// An eligible worker is free on arrival, so the drain rate of requests queued for other workers does not apply.
+    pub has_capacity: bool,
 }
 
 /// Names a waiting request; never used twice.

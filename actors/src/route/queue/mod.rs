@@ -211,8 +211,9 @@ impl<T> Queue<T> {
         if entry.parked {
             self.parked.retain(|parked| *parked != place);
         }
+        self.drain.pass(now);
         if self.entries.is_empty() {
-            self.drain.pause(now);
+            self.drain = Drain::default();
         }
         Some(entry)
     }
@@ -290,7 +291,7 @@ impl<T> Queue<T> {
     }
 
     fn hopeless(&self, claim: &Claim, now: Duration) -> bool {
-        self.wait(claim) > self.patience(claim, now)
+        !claim.has_capacity && self.wait(claim) > self.patience(claim, now)
     }
 
     /// When it is taken out at the latest.

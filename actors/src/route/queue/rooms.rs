@@ -25,6 +25,12 @@ pub struct Rooms {
     pub kv_percent: u32,
 }
 
+/// How much of a worker's `capacity` spare-only requests may fill: three quarters, rounded down.
+#[must_use]
+pub const fn spare_limit(capacity: u32) -> u32 {
+    capacity - capacity.div_ceil(4)
+}
+
 /// What a request needs of a worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Need {

@@ -8,13 +8,13 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::{Call, Chunk, End, Reader, count, draw_seed, fault, plain, token, tokens};
+use super::{Call, Chunk, End, Reader, Setting, count, draw_seed, fault, plain, token, tokens};
 use crate::{
     contract::{SampledToken, SequenceRequest, TokenLogprob},
     sidecar::words::Words,
 };
 
-pub(super) fn write(request: &SequenceRequest) -> Call {
+pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Call {
     let (sampling, stop) = (&request.sampling, &request.stop);
     let bias: Vec<Value> = sampling.logit_bias.iter().map(|(id, bias)| json!([id, bias])).collect();
     let mut body = json!({
@@ -32,7 +32,8 @@ pub(super) fn write(request: &SequenceRequest) -> Call {
         "frequency_penalty": sampling.frequency_penalty,
         "logit_bias": bias,
         "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
-        "cache_prompt": true,
+        // llama.cpp cannot partition its cache, so no request may read it once it holds a salted prompt.
+        "cache_prompt": !setting.served_salted,
         "stream": true,
         "return_tokens": true,
         "timings_per_token": true,

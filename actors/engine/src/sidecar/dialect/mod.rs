@@ -75,6 +75,8 @@ pub(super) struct Setting<'a> {
     pub(super) words: &'a Arc<Words>,
     /// The model's own seed; a sequence with another one has a cache of its own.
     pub(super) seed: HashSeed,
+    /// Whether this sequence or an earlier one has a cache salt.
+    pub(super) served_salted: bool,
 }
 
 /// Takes out what the model's makers ask for and this server has no field for: no client asked for it, and the server reads the
@@ -104,7 +106,7 @@ pub(super) fn unsupported(dialect: Dialect, request: &SequenceRequest, seed: Has
     }
     let asks: &[(bool, &'static str)] = match dialect {
         Dialect::Vllm | Dialect::Sglang => &[],
-        Dialect::LlamaCpp => &[(salted, "cache_salt"), (stop.tokens_min > 0, "min_tokens")],
+        Dialect::LlamaCpp => &[(stop.tokens_min > 0, "min_tokens")],
         Dialect::OpenAi => &[
             (salted, "cache_salt"),
             (stop.tokens_min > 0, "min_tokens"),
@@ -128,7 +130,7 @@ pub(super) fn write(dialect: Dialect, request: &SequenceRequest, setting: &Setti
     let mut call = match dialect {
         Dialect::Vllm => vllm::write(request, setting),
         Dialect::Sglang => sglang::write(request, setting),
-        Dialect::LlamaCpp => llama_cpp::write(request),
+        Dialect::LlamaCpp => llama_cpp::write(request, setting),
         Dialect::OpenAi => openai::write(request, setting)?,
     };
     if let Some((field, value)) = request.guide.as_ref().and_then(|guide| guide::field(dialect, guide)) {

@@ -1,7 +1,7 @@
 //! SGLang: `/generate` with `input_ids`, answers with `output_ids`.
 //!
 //! Servers repeat the whole answer in each event, or give what is new (`--incremental-streaming-output`); the count of all tokens
-//! tells which. A salt goes as `extra_key`. A priority is not sent: servers that do not schedule by it refuse it.
+//! tells which. A priority is not sent: servers that do not schedule by it refuse it.
 
 use serde_json::{Map, Value, json};
 use starling_ids::TokenId;
@@ -45,6 +45,8 @@ pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Call {
         body["top_logprobs_num"] = json!(top);
     }
     if let Some(salt) = salt(request, setting.seed) {
+        // KV events carry only `cache_salt`, while older releases partition the cache only by `extra_key`.
+        body["cache_salt"] = json!(salt);
         body["extra_key"] = json!(salt);
     }
     Call { path: "/generate", body }

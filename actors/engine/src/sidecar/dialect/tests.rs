@@ -21,7 +21,7 @@ fn words() -> Arc<Words> {
 
 fn body(dialect: Dialect, request: &SequenceRequest) -> Value {
     let words = words();
-    let setting = Setting { model: Some("theirs"), words: &words, seed: SEED };
+    let setting = Setting { model: Some("theirs"), words: &words, seed: SEED, served_salted: false };
     write(dialect, request, &setting).expect("can be said").body
 }
 
@@ -86,6 +86,7 @@ fn sglang_is_told_every_wish() {
     assert_eq!((&wishes["stop_token_ids"], &wishes["logit_bias"]), (&json!([11]), &json!({"9": -2.0})));
     assert_eq!((&body["top_logprobs_num"], &body["return_logprob"]), (&json!(2), &json!(true)));
     assert_eq!(body["extra_key"], "starling-00000000000000000000000000000006");
+    assert_eq!(body["cache_salt"], body["extra_key"], "KV events carry only cache_salt");
     let plain = self::body(Dialect::Sglang, &request(1, &[3]));
     assert_eq!(plain["sampling_params"]["top_k"], -1);
     assert!(plain["extra_key"].is_null() && plain["return_logprob"].is_null());
@@ -100,7 +101,7 @@ fn llama_cpp_and_text_servers_are_told_what_they_can_hear() {
     assert!(told["seed"].as_u64().is_some_and(|seed| seed < u64::from(u32::MAX)));
     assert_eq!(unsupported(Dialect::Vllm, &wish, SEED), None);
     assert_eq!(unsupported(Dialect::Sglang, &wish, SEED), None);
-    assert_eq!(unsupported(Dialect::LlamaCpp, &wish, SEED), Some("cache_salt"));
+    assert_eq!(unsupported(Dialect::OpenAi, &wish, SEED), Some("cache_salt"));
     let unsalted = SequenceRequest { hash_seed: SEED, ..wish };
     assert_eq!(unsupported(Dialect::LlamaCpp, &unsalted, SEED), Some("min_tokens"));
     let mut text = SequenceRequest { hash_seed: SEED, logprobs: None, ..request(1, &[3]) };

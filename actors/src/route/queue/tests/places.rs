@@ -73,3 +73,29 @@ fn what_expires_says_why() {
     assert_eq!(gone(ms(1_500)), [("short", Reason::Deadline)]);
     assert_eq!(gone(ms(5_000)), [("long", Reason::Waited)]);
 }
+
+/// A queue with one waiting request and a measured drain rate of one token in ten seconds.
+fn stalled_queue() -> (Queue<u32>, Place) {
+    let mut queue = Queue::new(QueueConfig::default());
+    let (served, _) = queue.offer(claim("a", 0, 1), 0, ms(0)).expect("admitted");
+    let (waiting, _) = queue.offer(claim("a", 0, 1_000), 1, ms(0)).expect("admitted");
+    queue.take(served, ms(20_000));
+    let (refusal, _) = queue.offer(claim("a", 0, 1_000), 2, ms(20_000)).expect_err("overloaded");
+    assert_eq!(refusal.reason, Reason::Hopeless);
+    (queue, waiting)
+}
+
+#[test]
+fn drain_rate_learned_under_overload_does_not_reject_a_later_burst() {
+    let (mut queue, waiting) = stalled_queue();
+    queue.remove(waiting, ms(20_000));
+    for request in 0..10 {
+        queue.offer(claim("a", 0, 1_000), request, ms(20_001)).expect("admitted");
+    }
+}
+
+#[test]
+fn drain_rate_does_not_reject_a_request_with_a_free_worker() {
+    let (mut queue, _) = stalled_queue();
+    queue.offer(Claim { has_capacity: true, ..claim("a", 0, 1_000) }, 3, ms(20_000)).expect("admitted");
+}

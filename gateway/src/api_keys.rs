@@ -1,0 +1,70 @@
+//! The API keys that a gateway accepts, replaceable while it serves.
+
+use std::{collections::HashMap, sync::Arc};
+
+use arc_swap::ArcSwap;
+use serde::Deserialize;
+
+use crate::{ApiKey, ConfigError};
+
+/// A shared set of API keys; clones observe [`ApiKeys::replace`]. An empty set disables authentication.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(from = "Vec<ApiKey>")]
+pub struct ApiKeys(Arc<ArcSwap<Vec<ApiKey>>>);
+
+impl ApiKeys {
+    /// The current keys.
+    #[must_use]
+    pub fn load(&self) -> Arc<Vec<ApiKey>> {
+        self.0.load_full()
+    }
+
+    /// Replaces the keys atomically. Requests that are already authenticated keep running.
+    ///
+    /// # Errors
+    /// The new set is invalid or empty; the current keys stay in force.
+    pub fn replace(&self, keys: Vec<ApiKey>) -> Result<(), ConfigError> {
+        if keys.is_empty() {
+            return Err(invalid("at least one key is required"));
+        }
+        validate(&keys)?;
+        self.0.store(Arc::new(keys));
+        Ok(())
+    }
+}
+
+impl From<Vec<ApiKey>> for ApiKeys {
+    fn from(keys: Vec<ApiKey>) -> Self {
+        Self(Arc::new(ArcSwap::from_pointee(keys)))
+    }
+}
+
+impl PartialEq for ApiKeys {
+    fn eq(&self, other: &Self) -> bool {
+        self.load() == other.load()
+    }
+}
+
+impl Eq for ApiKeys {}
+
+/// Checks every key. Errors identify a key by its position, never by its value.
+pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
+    let mut budgets = HashMap::new();
+    for (index, ApiKey { key, caller }) in keys.iter().enumerate() {
+        let violated = if !(8..=512).contains(&key.len()) || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
+            Some("each key has 8 to 512 visible ASCII characters")
+        } else if *budgets.entry(&caller.tenant).or_insert(caller.budget) != caller.budget {
+            Some("all keys of a tenant have the same budget")
+        } else {
+            caller.wrong()
+        };
+        if let Some(rule) = violated {
+            return Err(invalid(&format!("{rule} (key number {})", index + 1)));
+        }
+    }
+    Ok(())
+}
+
+fn invalid(rule: &str) -> ConfigError {
+    ConfigError { field: "api_keys", rule: rule.to_owned() }
+}

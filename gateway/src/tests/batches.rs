@@ -1,0 +1,38 @@
+//! Requests with several prompts or choices on a cluster without spare capacity.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use serde_json::json;
+use starling_actors::{engine::FinishReason, generate::GenerateError};
+
+use super::client::Local;
+use crate::fixtures::cluster::{Accept, Cluster, Frames, Plan};
+
+fn overloaded() -> Plan {
+    Plan { accept: Accept::Refuse(GenerateError::Overloaded { retry_after_ms: 1 }), frames: Frames::List(Vec::new()) }
+}
+
+#[tokio::test]
+async fn admitted_batch_survives_queue_rejections_and_keeps_its_seeds() {
+    let queued = AtomicUsize::new(0);
+    let cluster = Cluster::new(move |call| {
+        if call.part.spare_only || queued.fetch_add(1, Ordering::Relaxed) % 2 == 1 {
+            return overloaded();
+        }
+        assert_eq!(call.spec.choices, 1);
+        assert_eq!(call.part.prompt_paid, call.spec.sampling.seed != 7);
+        Plan::text(&format!("{}/{}", call.part.index, call.spec.sampling.seed), FinishReason::Stop)
+    });
+    let reply =
+        Local::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "seed": 7, "stream": true})).await;
+    let texts: Vec<String> = reply.streamed(4).into_iter().map(|(text, _)| text).collect();
+    assert_eq!(texts, ["0/7", "1/8", "2/7", "3/8"]);
+    cluster.running(0).await;
+}
+
+#[tokio::test]
+async fn batch_is_rejected_when_its_first_sequence_is() {
+    let cluster = Cluster::new(|_| overloaded());
+    let reply = Local::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "stream": true})).await;
+    assert_eq!(reply.status, 503);
+}

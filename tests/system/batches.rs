@@ -1,0 +1,57 @@
+//! Batches and unread streams never hold capacity that they do not use.
+
+use futures::future::join_all;
+use serde_json::json;
+
+use crate::harness::{Cluster, Node, PATIENCE, ask, client, post, stream_from, until};
+
+/// A node with one fast simulated worker.
+pub(crate) async fn fast_node(cluster: &Cluster, flags: &[&str]) -> Node {
+    let timing = cluster.path().join("timing");
+    std::fs::write(&timing, "speedup = 100.0\n").unwrap();
+    cluster.up("a", &[&["--workers", "1", "--timing", timing.to_str().unwrap()], flags].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_batches_complete_on_one_slot() {
+    let cluster = Cluster::new().await;
+    let node = fast_node(&cluster, &["--sequences-max", "1", "--waiting-max", "1"]).await;
+    let url = node.url("/v1/completions");
+    let body = json!({"model": node.model, "prompt": vec!["a"; 3], "n": 16, "max_tokens": 2, "ignore_eos": true});
+    let streamed = async { stream_from(&url, &body).await.rest().await };
+    let (replies, streamed) = tokio::join!(join_all([post(&url, &body), post(&url, &body)]), streamed);
+    assert!(streamed.done, "{:?}", streamed.error);
+    for (status, reply) in replies {
+        assert_eq!(status, 200, "{reply}");
+        assert_eq!(reply["usage"]["completion_tokens"], 96);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_batch_leaves_a_slot_for_other_clients() {
+    let cluster = Cluster::new().await;
+    let node = cluster.up("a", &["--workers", "1", "--sequences-max", "4"]).await;
+    let body = json!({"model": node.model, "prompt": vec!["a"; 16], "n": 16, "max_tokens": 30_000, "ignore_eos": true});
+    let _batch = stream_from(&node.url("/v1/completions"), &body).await;
+    until("the batch uses the spare slots", PATIENCE, async || reservations(&node).await == 3.0).await;
+    assert_eq!(node.chat(&ask(&node.model, "hello", 2)).await.0, 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unread_stream_releases_its_reservation_when_the_engine_finishes() {
+    let cluster = Cluster::new().await;
+    let node = fast_node(&cluster, &["--write-timeout-secs", "600"]).await;
+    // The echo fills the socket buffers before the first token.
+    let prompt = "\u{1}".repeat(30_000);
+    let body = json!({
+        "model": node.model, "prompt": vec![prompt; 8], "n": 16, "echo": true, "max_tokens": 200, "ignore_eos": true,
+        "stream": true,
+    });
+    let unread = client().post(node.url("/v1/completions")).json(&body).send().await.unwrap();
+    assert_eq!(unread.status(), 200);
+    until("no reservation is held", PATIENCE, async || reservations(&node).await == 0.0).await;
+}
+
+async fn reservations(node: &Node) -> f64 {
+    node.metric("starling_router_reservations", "").await
+}
