@@ -21,6 +21,7 @@ mod faults;
 mod foreign;
 mod harness;
 mod hub;
+mod isolation;
 mod join;
 mod keys;
 mod leave;
