@@ -86,6 +86,7 @@ def prerequisites(binary):
     model_tests = """test(real_model) | test(/^embedded::tests::guided::/) | binary(system) & (
         test(/^(moves|sidecar)::/) | test(killed_workers_answers_equal_undisturbed) | test(a_model_in_the_cache)
         | test(greedy_answers_are_equal) | test(mesh_d_) | test(hung_external_server)
+        | test(engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation)
         | test(/^rollout::(disk_tier|rolling_update|worker_with_another_template|external_engine)/))"""
     ucx_tests = "test(/^transport::tests::ucx/) | binary(loopback) & !test(a_library_that_is_not_there)"
     namespace_tests = "binary(system) & (test(/::.*mesh_/) | test(killed_stopped_and_cut_off))"
