@@ -1,7 +1,7 @@
 //! The API keys of a gateway, read from their file.
 //!
 //! The file is read at start-up, when its content changes, and on SIGHUP.
-//! Never: writes a key anywhere, also not in an error. Bounds: the file at most 1 MiB.
+//! Keys never appear in logs or errors. The file is limited to 1 MiB.
 //!
 //! ```text
 //! # KEY [tenant=NAME] [weight=N] [priority=N] [budget=N] [cache-group=NAME] [scopes=pin,select,view]
@@ -110,7 +110,7 @@ fn entry(line: &str) -> Result<ApiKey, String> {
     let mut entry = ApiKey::from(words.next().unwrap_or_default());
     for word in words {
         // What is no setting may be a part of a key: it is not repeated.
-        let known = "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. may stand";
+        let known = "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. are allowed";
         let unknown = || known.to_owned();
         let (name, value) = word.split_once('=').ok_or_else(unknown)?;
         let caller: &mut Caller = &mut entry.caller;

@@ -26,8 +26,8 @@ pub(crate) fn connections_max(wanted: usize) -> usize {
     connections
 }
 
-/// At most two thirds of what an idle node leaves free. With the gateway's headroom for new connections, clients
-/// hold up to three quarters.
+/// Caps connections at two thirds of the file descriptors that an idle node leaves free. With the gateway's
+/// headroom for new connections, clients hold up to three quarters.
 fn share(wanted: usize, limit: Option<u64>) -> usize {
     const IDLE_NODE_FILES: u64 = 32;
     let share = limit.map_or(usize::MAX, |limit| {

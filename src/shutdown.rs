@@ -1,6 +1,6 @@
 //! The two ways to end: in order on the first signal, at once on the second.
 //!
-//! SIGHUP never ends a node; it only reloads the API keys.
+//! SIGHUP never stops a node; it only reloads the API keys.
 
 use std::io;
 

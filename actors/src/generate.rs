@@ -255,9 +255,9 @@ pub struct RouteRequest {
     /// place on the wire: new ones come last.
     #[serde(default)]
     pub leaves: Option<WorkerId>,
-    /// See [`crate::client::BatchPart::spare_only`].
+    /// See [`crate::client::BatchPart::best_effort`].
     #[serde(default)]
-    pub spare_only: bool,
+    pub best_effort: bool,
 }
 
 /// The `param` of a refusal as overloaded that is the tenant's own: others may still come in.

@@ -131,7 +131,8 @@ impl Actor for Planner {
         shared: Arc<PlannerShared>,
     ) -> Result<PlannerState, ActorProcessingErr> {
         *lock(&shared.board) = Board::default();
-        let (tasks, told) = (TaskOwner::new(2, &myself), Arc::<AtomicBool>::default());
+        let tasks = TaskOwner::new(2, &myself);
+        let told = Arc::<AtomicBool>::default();
         if !tasks.tasks().spawn(tick(shared.rules.interval, told.clone(), myself)) {
             return Err("nobody says when to look".into());
         }

@@ -59,8 +59,8 @@ const NEWEST_MAX: usize = 200;
 /// What a shard says on a reservation whose request should go on at another worker.
 pub(crate) const LEAVE: &[u8] = b"leave";
 
-/// Marks the rejection of a spare-only request. The gateway dispatches it again, so it is not counted as overload.
-const NO_SPARE: &str = "no_spare_capacity";
+/// Marks the rejection of a best-effort request. The gateway dispatches it again, so it is not counted as overload.
+const NO_SPARE_CAPACITY: &str = "no_spare_capacity";
 
 /// How long a reservation outlives its request's deadline; only a client that vanished leaves it to that.
 const GRACE: Duration = Duration::from_secs(5);
@@ -247,7 +247,11 @@ impl StreamHandler for RouteDoor {
             let Incoming { peer, context, body, acceptor } = incoming;
             match decide(&shared, &peer, &context, &body) {
                 Err(fault) => {
-                    count(if fault.param.as_deref() == Some(NO_SPARE) { NO_SPARE } else { fault.kind.label() });
+                    count(if fault.param.as_deref() == Some(NO_SPARE_CAPACITY) {
+                        NO_SPARE_CAPACITY
+                    } else {
+                        fault.kind.label()
+                    });
                     acceptor.reject(fault);
                 }
                 Ok((face, Outcome::Routed(Reserved { guard, reply }))) => {

@@ -76,7 +76,7 @@ pub struct EngineManner {
     pub fault: EngineFault,
     /// LoRA adapters that they have.
     pub adapters: Vec<String>,
-    /// When an engine counts as hung.
+    /// Stall detection thresholds.
     pub stall: StallConfig,
 }
 

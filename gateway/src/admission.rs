@@ -21,7 +21,7 @@ use crate::{
     quota::{Quota, Reservation, Resource, Tenant},
 };
 
-/// Memory that comes with a permit, so that small requests are served even when large ones exhaust the budget.
+/// Per-request memory exempt from the budget, so that small requests are served even when large ones exhaust it.
 const BYTES_PER_PERMIT: usize = 16 << 10;
 
 /// The counts of one gateway.

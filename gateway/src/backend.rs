@@ -25,7 +25,7 @@ pub struct Call {
     pub request: RequestId,
     /// What is asked for.
     pub spec: GenerateSpec,
-    /// Its role among the calls that share `request`.
+    /// This call's position and scheduling class within its batch.
     pub part: BatchPart,
     /// Time left until the total timeout, or [`starling_actors::generate::NO_DEADLINE`].
     pub deadline: Duration,

@@ -1,11 +1,11 @@
 //! Dispatches the prompts × `n` sequences of one HTTP request without hold-and-wait.
 //!
 //! Every call is read as soon as a worker accepts it. A request with nothing in flight queues one sequence like any
-//! other client, which guarantees progress on a single slot. All further calls are *spare-only*: the router accepts
+//! other client, which guarantees progress on a single slot. All further calls are *best-effort*: the router accepts
 //! them only while workers keep headroom, so a large batch cannot crowd out other clients. The choices of a prompt go
 //! out together when they fit, otherwise one by one with the same seeds.
 //!
-//! Concurrency follows slow start: an accepted call permits [`GROWTH`] more and a finished call one more. A rejection
+//! Concurrency follows slow start: an accepted call permits [`SLOW_START_GROWTH`] more and a finished call one more. A rejection
 //! stops growth until an exponential backoff expires.
 
 use std::{
@@ -34,7 +34,7 @@ use crate::{
     text::FrameFault,
 };
 
-const GROWTH: usize = 4;
+const SLOW_START_GROWTH: usize = 4;
 /// Most calls of one request that wait for acceptance at once.
 const PENDING_MAX: usize = 16;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -57,7 +57,7 @@ struct Sequences {
 /// One call in flight. Dropping it cancels the call.
 struct Part {
     sequences: Sequences,
-    spare_only: bool,
+    best_effort: bool,
     events: PartStream,
 }
 
@@ -174,7 +174,7 @@ impl Batch {
             } else {
                 self.running.push_back(part);
                 self.admitted = true;
-                self.credits += GROWTH;
+                self.credits += SLOW_START_GROWTH;
                 self.backoff = BACKOFF_MIN;
             }
         }
@@ -182,10 +182,10 @@ impl Batch {
 
     fn send(&mut self, sequences: Sequences) {
         let Range { start, end } = sequences.choices;
-        let spare_only = end - start > 1 || !self.is_idle();
+        let best_effort = end - start > 1 || !self.is_idle();
         let mut call = self.prompts[sequences.prompt].clone();
         let index = sequences.prompt as u32 * call.spec.choices + start;
-        call.part = BatchPart { index, spare_only, prompt_paid: start > 0 };
+        call.part = BatchPart { index, best_effort, prompt_charged: start > 0 };
         call.spec.choices = end - start;
         call.spec.sampling.seed = call.spec.sampling.seed.wrapping_add(start.into());
         call.deadline = self.deadline.map_or(NO_DEADLINE, |at| at.saturating_duration_since(Instant::now()));
@@ -199,15 +199,15 @@ impl Batch {
         if let Some(budget) = &self.buffer {
             events = ReadAhead::new(events, budget.clone()).boxed();
         }
-        self.pending.push(Part { sequences, spare_only, events });
+        self.pending.push(Part { sequences, best_effort, events });
     }
 
     /// Puts a rejected call back as single sequences, or returns the fault if it ends the request.
     fn requeue(&mut self, part: Part, fault: Fault) -> Result<(), Fault> {
         let retryable = match &fault {
-            Fault::Generate(GenerateError::Overloaded { .. }) => self.admitted || part.spare_only,
+            Fault::Generate(GenerateError::Overloaded { .. }) => self.admitted || part.best_effort,
             Fault::Generate(GenerateError::TenantLimit { .. }) => self.admitted,
-            Fault::Generate(GenerateError::Unavailable(_)) => part.spare_only,
+            Fault::Generate(GenerateError::Unavailable(_)) => part.best_effort,
             _ => false,
         };
         if !retryable {
@@ -218,7 +218,7 @@ impl Batch {
             self.unsent.push_front(Sequences { prompt, choices: choice..choice + 1 });
         }
         // With nothing in flight, the next call joins the router queue at once.
-        self.credits = usize::from(part.spare_only && self.is_idle());
+        self.credits = usize::from(part.best_effort && self.is_idle());
         if self.credits == 0 && self.retry.is_none() {
             self.retry = Some(Box::pin(sleep(self.backoff)));
             self.backoff = (self.backoff * 2).min(BACKOFF_MAX);

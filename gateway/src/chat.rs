@@ -17,7 +17,7 @@ use crate::{
         validate::{self, PromptOrigin, ValidateError},
     },
     prompt::{Conversation, PromptError, forced},
-    respond::Job,
+    respond::PreprocessedRequest,
     text::{
         MessageRules,
         reasoning::ReasoningRules,
@@ -47,7 +47,7 @@ impl ApiRequest for ChatRequest {
         ConversationKey::from_messages((tenant, &self.params.model), &self.messages)
     }
 
-    async fn preprocess(self, app: &App, ticket: &mut Ticket, card: ModelCard) -> Result<Job, Fault> {
+    async fn preprocess(self, app: &App, ticket: &mut Ticket, card: ModelCard) -> Result<PreprocessedRequest, Fault> {
         let bytes = ticket.body_bytes();
         let Self { messages, mut tools, variables, mut params } = self;
         let model = app.models.get(&*app.backend, &card).await?;
@@ -61,20 +61,30 @@ impl ApiRequest for ChatRequest {
         }
         let shown = std::mem::take(&mut tools.shown);
         let conversation = Conversation { messages, tools: shown, variables };
-        let told = format.unwrap_or(ToolFormat::Hermes);
+        let prompt_tool_format = format.unwrap_or(ToolFormat::Hermes);
         let cost = if model.has_expensive_template() { usize::MAX } else { bytes };
-        let prompt =
-            app.pool.run(ticket.tenant(), cost, move || tokenizing.chat(conversation, told, now, context)).await??;
+        let prompt = app
+            .pool
+            .run(ticket.tenant(), cost, move || tokenizing.chat(conversation, prompt_tool_format, now, context))
+            .await??;
         let reasoning = app.config.reasoning_parser.resolve(model.reasoning_format());
         let reasoning = reasoning.map(|format| ReasoningRules { format, begun: format.begun_by(&prompt.end) });
-        // One that never learnt to call tools would call them until its budget is used up, once it has to.
+        // With a forced tool choice, a model not trained for tool calling would emit calls until `max_tokens`.
         tools.parallel &= tools.forced == Forced::No || model.knows_tools();
         let tools_bytes = tools.heap_bytes();
         let message = message_rules(format, reasoning, tools, &mut params)?;
         ticket.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
         let specs = vec![validate::spec(&params, &card, prompt.ids, ORIGIN, rand::random())?];
-        let (origin, shape) = (ORIGIN, Shape::Chat);
-        Ok(Job { card, model, params, specs, origin, shape, message, echo: Vec::new() })
+        Ok(PreprocessedRequest {
+            card,
+            model,
+            params,
+            specs,
+            origin: ORIGIN,
+            shape: Shape::Chat,
+            message,
+            echo: Vec::new(),
+        })
     }
 }
 

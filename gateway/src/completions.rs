@@ -17,7 +17,7 @@ use crate::{
         validate::{self, PromptOrigin, ValidateError},
     },
     prompt::PromptModel,
-    respond::Job,
+    respond::PreprocessedRequest,
     text::MessageRules,
     version_affinity::ConversationKey,
 };
@@ -43,7 +43,7 @@ impl ApiRequest for CompletionRequest {
         ConversationKey::from_prompt((tenant, &self.params.model), &self.prompts)
     }
 
-    async fn preprocess(self, app: &App, ticket: &mut Ticket, card: ModelCard) -> Result<Job, Fault> {
+    async fn preprocess(self, app: &App, ticket: &mut Ticket, card: ModelCard) -> Result<PreprocessedRequest, Fault> {
         let bytes = ticket.body_bytes();
         let Self { prompts, echo, mut params } = self;
         let model = app.models.get(&*app.backend, &card).await?;
@@ -58,12 +58,12 @@ impl ApiRequest for CompletionRequest {
         ticket.set_memory(prompts.iter().map(|ids| params.generation_bytes(ids.len())).chain(echoes).sum())?;
         let seed = rand::random::<u64>();
         let spec = |(index, prompt)| {
-            // Without a seed of the client's, prompts draw apart; with one, each draws as it would alone.
+            // Each prompt gets a distinct sampling seed. A client-provided seed overrides it for every prompt.
             validate::spec(&params, &card, prompt, ORIGIN, seed.wrapping_add(index as u64 * u64::from(params.choices)))
         };
         let specs = prompts.into_iter().enumerate().map(spec).collect::<Result<_, _>>()?;
-        let (origin, shape, message) = (ORIGIN, Shape::Text, MessageRules::default());
-        Ok(Job { card, model, params, specs, origin, shape, message, echo })
+        let message = MessageRules::default();
+        Ok(PreprocessedRequest { card, model, params, specs, origin: ORIGIN, shape: Shape::Text, message, echo })
     }
 }
 

@@ -36,8 +36,8 @@ pub(crate) const REQUEST_ID: &str = "x-request-id";
 /// Longest request name that is taken from a client.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
-/// Backstop for preparing a request when no total timeout is set.
-const PREPARE_MAX: Duration = Duration::from_secs(600);
+/// Timeout for preprocessing a request when no total timeout is set.
+const PREPROCESS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// One gateway's parts.
 pub(crate) struct App {
@@ -159,7 +159,7 @@ impl App {
 
     /// Runs what comes before a worker is asked, for no longer than a whole request may take.
     pub(crate) async fn in_time<T>(&self, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-        let ended = tokio::time::timeout(self.config.request_max().unwrap_or(PREPARE_MAX), work).await;
+        let ended = tokio::time::timeout(self.config.request_max().unwrap_or(PREPROCESS_TIMEOUT), work).await;
         ended.unwrap_or(Err(Fault::Generate(GenerateError::Deadline)))
     }
 

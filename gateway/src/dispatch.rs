@@ -25,7 +25,7 @@ use crate::{
     metrics::Route,
     openai::{request::Params, validate::ValidateError},
     ratelimit, reply,
-    respond::{Job, RequestMeta, respond},
+    respond::{PreprocessedRequest, RequestMeta, respond},
     run::RunFault,
     version_affinity::ConversationKey,
 };
@@ -53,7 +53,7 @@ pub(crate) trait ApiRequest: Sized + Send + 'static {
         app: &App,
         ticket: &mut Ticket,
         card: ModelCard,
-    ) -> impl Future<Output = Result<Job, Fault>> + Send;
+    ) -> impl Future<Output = Result<PreprocessedRequest, Fault>> + Send;
 }
 
 /// An admitted request, independent of any model version.
@@ -152,7 +152,12 @@ impl<R: ApiRequest> Dispatch<R> {
         candidates.into_iter().next()
     }
 
-    async fn preprocess(&mut self, app: &App, ticket: &mut Ticket, card: ModelCard) -> Result<Job, Fault> {
+    async fn preprocess(
+        &mut self,
+        app: &App,
+        ticket: &mut Ticket,
+        card: ModelCard,
+    ) -> Result<PreprocessedRequest, Fault> {
         let mut request = match self.parsed.take() {
             Some(request) => request,
             None => parse(app, ticket, self.body.clone()).await?,

@@ -26,7 +26,7 @@ pub struct Limits {
     pub tenant_share_percent: usize,
     /// Threads that parse, render and tokenize large requests; 0 means one per core, and at least two.
     pub tokenizer_threads: usize,
-    /// Fuel for rendering one chat template: one unit per instruction or per 64 bytes processed.
+    /// Instruction budget (MiniJinja fuel) per chat template rendering: one unit per instruction or per 64 bytes processed.
     pub template_fuel: u64,
     /// Time from accepting a connection to the end of its first request's headers.
     pub header_timeout: Duration,
@@ -36,7 +36,7 @@ pub struct Limits {
     pub body_timeout: Duration,
     /// Time that a client may go without accepting any pending response data.
     pub write_timeout: Duration,
-    /// Silence after which an event stream gets a keep-alive comment.
+    /// Idle time after which an SSE stream gets a keep-alive comment.
     pub sse_keep_alive: Duration,
     /// Bounds on the contents of a request body.
     pub request: RequestLimits,

@@ -28,16 +28,16 @@ use crate::{
 const SERIALIZE_SPEEDUP: usize = 32;
 
 /// A request that was tokenized and validated for one model version.
-pub(crate) struct Job {
+pub(crate) struct PreprocessedRequest {
     pub(crate) card: ModelCard,
     pub(crate) model: Arc<PromptModel>,
     pub(crate) params: Params,
     pub(crate) specs: Vec<GenerateSpec>,
     pub(crate) origin: PromptOrigin,
     pub(crate) shape: Shape,
-    /// What parts the answers have.
+    /// Rules for parsing reasoning and tool calls from the output.
     pub(crate) message: MessageRules,
-    /// Prompts to show before the answers, one per prompt, or none.
+    /// The text of each prompt; empty without `echo`.
     pub(crate) echo: Vec<String>,
 }
 
@@ -49,7 +49,12 @@ pub(crate) struct RequestMeta<'a> {
 }
 
 /// Sends the job to the workers and builds the response. On error, nothing has been sent to the client.
-pub(crate) async fn respond(app: &App, meta: RequestMeta<'_>, ticket: Ticket, job: Job) -> Result<Response, RunFault> {
+pub(crate) async fn respond(
+    app: &App,
+    meta: RequestMeta<'_>,
+    ticket: Ticket,
+    job: PreprocessedRequest,
+) -> Result<Response, RunFault> {
     let RequestMeta { names, who, manner } = meta;
     let rules = TextRules {
         decoding: job.model.decoding().clone(),
@@ -80,7 +85,7 @@ pub(crate) async fn respond(app: &App, meta: RequestMeta<'_>, ticket: Ticket, jo
         streaming: matches!(job.params.delivery, Delivery::Stream { .. }),
     };
     let choices = job.params.choices as usize;
-    // A prompt's echo stands before each of its answers.
+    // The echoed prompt is prepended to each of its choices.
     let echo: Vec<String> = job.echo.into_iter().flat_map(|text| std::iter::repeat_n(text, choices)).collect();
     let mut run = Run::start(ticket, start, job.specs).await?;
     match job.params.delivery {
@@ -110,7 +115,7 @@ async fn unary(app: &App, run: Run, head: ReplyHead, echo: Vec<String>) -> Resul
         Ok(document) => reply::document(document, ticket),
         Err(fault) => return Err(RunFault { fault, ticket }),
     };
-    // Names of nodes are ASCII, so this cannot fail; a reply without its receipt is still a reply.
+    // Node names are ASCII, so the conversion to a header value cannot fail.
     if let Some(value) = receipts.and_then(|line| HeaderValue::try_from(line).ok()) {
         response.headers_mut().insert(RECEIPT, value);
     }

@@ -222,8 +222,8 @@ async fn faults(net: Net, kinds: &[Fault], usual: u64) {
         world.splits().await;
     }
     eprintln!("{runs} runs: {counts:?}; slowest to rest: others {:?}, disturbed {:?}", slowest[0], slowest[1]);
-    seconds("transfer faults: others hold something after the answer", slowest[0], LEASE.as_secs_f64());
-    seconds("transfer faults: the disturbed hold something after", slowest[1], LEASE.as_secs_f64());
+    seconds("transfer faults: resource release on healthy nodes", slowest[0], LEASE.as_secs_f64());
+    seconds("transfer faults: resource release on the faulted node", slowest[1], LEASE.as_secs_f64());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,7 @@ use std::{
 /// How often a [`StallTimer`] is ticked.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Work submitted later than this into a silence cannot be its cause, and does not extend the timeout.
+/// Only work submitted within this window after the last progress extends the stall timeout.
 const ALLOWANCE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Thresholds for declaring an engine hung.
@@ -50,7 +50,7 @@ impl StallTimer {
         *self = Self::default();
     }
 
-    /// Adds one [`CHECK_INTERVAL`] of silence. `allowance` is the silence that outstanding work could explain.
+    /// Adds one [`CHECK_INTERVAL`] without progress. `allowance` extends the timeout for pending prefill.
     pub fn tick(&mut self, allowance: Duration) {
         if self.silence < ALLOWANCE_WINDOW {
             self.allowance = self.allowance.max(allowance);
@@ -64,7 +64,7 @@ impl StallTimer {
         self.silence
     }
 
-    /// Whether the silence exceeds `timeout` plus the allowance.
+    /// Whether the time without progress exceeds `timeout` plus the allowance.
     #[must_use]
     pub fn exceeds(&self, timeout: Duration) -> bool {
         self.silence > timeout.saturating_add(self.allowance)

@@ -65,7 +65,7 @@ pub(super) struct Charge {
     tenant: String,
     per_minute: u64,
     prompt: u64,
-    /// Output tokens paid for so far.
+    /// Output tokens charged so far.
     reserved: u64,
     /// Output tokens so far; `None` until a worker accepts the request.
     generated: Option<u64>,
@@ -168,13 +168,13 @@ pub(super) async fn pay(inner: &Arc<Inner>, call: &Call, context_length: u32) ->
     let budgets = &inner.budgets;
     let tenant = call.tenant.as_str();
     let spec = &call.spec;
-    let prompt = if call.part.prompt_paid { 0 } else { spec.prompt.len() as u64 };
+    let prompt = if call.part.prompt_charged { 0 } else { spec.prompt.len() as u64 };
     let limit = OutputLimit {
         tokens: u64::from(spec.stop.tokens_max),
         fills_context: spec.prompt.len() + spec.stop.tokens_max as usize >= context_length as usize,
     };
     let reserved = u64::from(spec.choices) * budgets.lessee().reservation(tenant, call.budget, limit, budgets.now());
-    if call.part.spare_only && spec.choices > 1 && reserved as f64 > burst(call.budget as f64) {
+    if call.part.best_effort && spec.choices > 1 && reserved as f64 > burst(call.budget as f64) {
         // The gateway then dispatches the choices one by one, each with its own admission check.
         return Err(GenerateError::Overloaded { retry_after_ms: AGAIN_MS });
     }

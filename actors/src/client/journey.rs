@@ -94,7 +94,7 @@ impl Journey {
         let found = timeout_at(self.deadline, self.find_or_wait()).await;
         let found = found.map_err(|_| GenerateError::Deadline)??;
         // Failover and migration of an accepted request may queue.
-        self.ask.spare_only = false;
+        self.ask.best_effort = false;
         Ok(found)
     }
 

@@ -51,7 +51,7 @@ pub struct Call {
     pub request: RequestId,
     /// What is asked for.
     pub spec: GenerateSpec,
-    /// Its role among the calls that share `request`.
+    /// This call's position and scheduling class within its batch.
     pub part: BatchPart,
     /// Time left until the total timeout, or [`crate::generate::NO_DEADLINE`].
     pub time_left: Duration,
@@ -81,9 +81,9 @@ pub struct BatchPart {
     /// Unique among the calls of the request.
     pub index: u32,
     /// Run only on spare capacity: never queue, and fail with [`GenerateError::Overloaded`] when there is none.
-    pub spare_only: bool,
-    /// Another call with the same prompt pays for the prompt tokens.
-    pub prompt_paid: bool,
+    pub best_effort: bool,
+    /// The prompt tokens are charged to the rate limit by another call with the same prompt.
+    pub prompt_charged: bool,
 }
 
 /// The cluster as a client sees it. Cheap to clone.

@@ -41,7 +41,7 @@ impl Hashing {
             choices: spec.choices,
             session: call.session.clone(),
             may_wait: true,
-            spare_only: call.part.spare_only,
+            best_effort: call.part.best_effort,
             begun: false,
             weight: call.weight,
             wishes: Wishes { receipt: call.slip.is_some(), adapter: spec.adapter.clone(), ..call.wishes.clone() },

@@ -18,7 +18,7 @@ use crate::{
     route::{
         catalog::{Catalog, CatalogWorker},
         fallback::two_choices,
-        queue::rooms::spare_limit,
+        queue::rooms::best_effort_limit,
         receipt::Receipt,
         slots::{rank, slot_of},
     },
@@ -218,9 +218,9 @@ fn choose(inner: &Inner, catalog: &Catalog, ask: &RouteRequest) -> Option<RouteR
     if workers.iter().any(works) {
         workers.retain(works);
     }
-    if ask.spare_only {
+    if ask.best_effort {
         workers.retain(|worker| {
-            inner.own.of(&worker.id, worker.incarnation) + ask.choices <= spare_limit(worker.limits.sequences_max)
+            inner.own.of(&worker.id, worker.incarnation) + ask.choices <= best_effort_limit(worker.limits.sequences_max)
         });
     }
     let lives = workers.iter().map(|worker| (&worker.id, worker.incarnation));

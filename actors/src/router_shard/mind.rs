@@ -13,7 +13,7 @@ use starling_ids::{BlockHash, Metric, ModelId, RequestId, WorkerId};
 use starling_kv::index::{Holder, Overlap};
 use tokio::sync::{Notify, oneshot};
 
-use super::{NO_SPARE, Reserved, ShardRules};
+use super::{NO_SPARE_CAPACITY, Reserved, ShardRules};
 use crate::{
     generate::{RouteRequest, TENANT, VersionedModel, WISHES},
     indexer::knowledge::Knowledge,
@@ -266,25 +266,25 @@ impl Mind {
         let Some(desk) = self.desks.desk(&model) else { return (Answer::Refused(unserved(&model)), Vec::new()) };
         let seen = self.seen.entry(model.name.clone()).or_default();
         let is_new = !request.begun && request.exclude.is_empty() && request.leaves.is_none();
-        if is_new && !request.spare_only {
+        if is_new && !request.best_effort {
             seen.arrived(request.prompt_tokens);
         }
         let had_turn = request.begun || !request.exclude.is_empty();
         let nobody_waits = self.queues.get(&model).is_none_or(Queue::is_empty);
         if (had_turn || nobody_waits)
-            && (!request.spare_only || desk.has_spare_capacity(&question.ask(), now))
+            && (!request.best_effort || desk.has_spare_capacity(&question.ask(), now))
             && let Some(decision) =
                 turns::decide(desk, &*self.knowledge, (question.ask(), Duration::ZERO), overlaps, now)
         {
-            if is_new && request.spare_only {
+            if is_new && request.best_effort {
                 seen.arrived(request.prompt_tokens);
             }
             seen.granted(request.hashes.len(), decision.hit_blocks);
             return (Answer::Granted(told(desk, request, decision)), Vec::new());
         }
-        if request.spare_only {
+        if request.best_effort {
             let fault = Fault::new(FaultKind::Overloaded, "no worker has spare capacity");
-            return (Answer::Refused(Fault { param: Some(NO_SPARE.to_owned()), ..fault }), Vec::new());
+            return (Answer::Refused(Fault { param: Some(NO_SPARE_CAPACITY.to_owned()), ..fault }), Vec::new());
         }
         let nobody = !desk.anyone_for(&question.ask());
         if nobody || !request.may_wait {

@@ -169,7 +169,8 @@ pub(crate) async fn forward(stream: RequestStream) {
                 }
             }
             _ = keep_alive.tick() => {
-                // The watchdog ends this stream if the engine hangs. No credit means the reader has unread frames.
+                // The watchdog ends this stream if the engine hangs. Without flow-control credit the
+                // keep-alive is unnecessary: the reader still has unread frames.
                 sender.try_send(Bytes::new()).ok();
             }
         }

@@ -1,4 +1,4 @@
-//! What the outside of a worker shares with its engine thread: commands, cancels, returned blocks, watchdog, load.
+//! State shared between a worker's tasks and its engine thread: commands, cancellations, returned blocks, watchdog, load.
 //!
 //! The command channel is bounded; a cancel never needs room in it, since it is a mark beside the channel and
 //! a live request is marked at most once. Built by the worker actor for each of its lives.

@@ -137,7 +137,7 @@ impl StreamRx {
             Poll::Ready(())
                 if error != StreamError::Deadline && !self.wait_restarted && due.elapsed() >= SUSPENSION_MIN =>
             {
-                // No frame could arrive during the suspension, so the silence is not the sender's.
+                // No frame could arrive during the suspension, so restart the inactivity timeout.
                 self.wait_restarted = true;
                 self.waiting_since = None;
                 self.poll(cx)

@@ -4,7 +4,7 @@
 use serde_json::{Map, Value};
 
 use crate::openai::{
-    parse::{Document, Node, ValueBudget},
+    parse::{JsonNode, ParsedBody, ValueBudget},
     validate::ValidateError,
 };
 
@@ -14,8 +14,8 @@ pub struct Fields {
     /// The object's own name with its dot, empty at the top.
     path: String,
     map: Map<String, Value>,
-    /// See [`Document::prompt`].
-    prompt: Option<Node>,
+    /// See [`ParsedBody::prompt`].
+    prompt: Option<JsonNode>,
 }
 
 type Read<T> = Result<Option<T>, ValidateError>;
@@ -38,8 +38,8 @@ impl Fields {
             ValidateError::Json { reason, param: field_around(&body[..at]) }
         })?;
         match budget.parse_body(text) {
-            Ok(Document { root: Value::Object(map), prompt }) => Ok(Self { path: String::new(), map, prompt }),
-            Ok(Document { root: other, .. }) => {
+            Ok(ParsedBody { root: Value::Object(map), prompt }) => Ok(Self { path: String::new(), map, prompt }),
+            Ok(ParsedBody { root: other, .. }) => {
                 let reason = format!("it must be an object, not {}", kind(&other));
                 Err(ValidateError::Json { reason, param: None })
             }
@@ -64,10 +64,10 @@ impl Fields {
     }
 
     /// The field `prompt` of a request body.
-    pub fn prompt(&mut self) -> Option<Node> {
+    pub fn prompt(&mut self) -> Option<JsonNode> {
         match self.take("prompt")? {
             Value::Array(_) => self.prompt.take(),
-            other => Some(Node::Value(other)),
+            other => Some(JsonNode::Value(other)),
         }
     }
 

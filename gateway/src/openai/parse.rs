@@ -21,7 +21,7 @@ pub struct ValueBudget {
 
 /// A JSON value in which the arrays of `prompt` are stored compactly.
 #[derive(Debug)]
-pub enum Node {
+pub enum JsonNode {
     /// Any other value.
     Value(Value),
     /// An array within `prompt`.
@@ -29,17 +29,17 @@ pub enum Node {
         /// The leading elements that are token ids.
         ids: Vec<TokenId>,
         /// The elements from the first that is not a token id.
-        rest: Vec<Node>,
+        rest: Vec<JsonNode>,
     },
 }
 
 /// A parsed request body.
 #[derive(Debug)]
-pub struct Document {
+pub struct ParsedBody {
     /// The body, with an array in `prompt` left empty.
     pub root: Value,
     /// The top-level member `prompt`, if it is an array.
-    pub prompt: Option<Node>,
+    pub prompt: Option<JsonNode>,
 }
 
 impl ValueBudget {
@@ -50,10 +50,10 @@ impl ValueBudget {
     }
 
     /// Parses a request body. After an error, [`Self::check`] distinguishes an exhausted budget from bad syntax.
-    pub fn parse_body(&self, text: &str) -> serde_json::Result<Document> {
+    pub fn parse_body(&self, text: &str) -> serde_json::Result<ParsedBody> {
         let prompt = Cell::new(None);
         let root = self.parse_at(text, Position::Root(&prompt))?;
-        Ok(Document { root, prompt: prompt.take() })
+        Ok(ParsedBody { root, prompt: prompt.take() })
     }
 
     /// Parses the JSON in the string field `param`. Returns `None` if the string is not JSON.
@@ -83,7 +83,7 @@ impl ValueBudget {
     }
 }
 
-impl Node {
+impl JsonNode {
     /// The plain value. A compact list keeps only its type, which is enough for an error message.
     #[must_use]
     pub fn into_value(self) -> Value {
@@ -117,7 +117,7 @@ pub fn heap_bytes(value: &Value) -> usize {
 #[derive(Clone, Copy)]
 enum Position<'a> {
     /// The body itself; the cell receives an array in `prompt`.
-    Root(&'a Cell<Option<Node>>),
+    Root(&'a Cell<Option<JsonNode>>),
     Prompt,
     Other,
 }
@@ -129,52 +129,52 @@ struct NodeSeed<'a> {
 }
 
 impl<'de> DeserializeSeed<'de> for NodeSeed<'_> {
-    type Value = Node;
+    type Value = JsonNode;
 
-    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Node, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<JsonNode, D::Error> {
         deserializer.deserialize_any(self)
     }
 }
 
 impl<'de> Visitor<'de> for NodeSeed<'_> {
-    type Value = Node;
+    type Value = JsonNode;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("a JSON value")
     }
 
-    fn visit_unit<E>(self) -> Result<Node, E> {
-        Ok(Node::Value(Value::Null))
+    fn visit_unit<E>(self) -> Result<JsonNode, E> {
+        Ok(JsonNode::Value(Value::Null))
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Node, E> {
-        Ok(Node::Value(value.into()))
+    fn visit_bool<E>(self, value: bool) -> Result<JsonNode, E> {
+        Ok(JsonNode::Value(value.into()))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Node, E> {
-        Ok(Node::Value(value.into()))
+    fn visit_i64<E>(self, value: i64) -> Result<JsonNode, E> {
+        Ok(JsonNode::Value(value.into()))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Node, E> {
-        Ok(Node::Value(value.into()))
+    fn visit_u64<E>(self, value: u64) -> Result<JsonNode, E> {
+        Ok(JsonNode::Value(value.into()))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
-        Ok(Node::Value(value.into()))
+    fn visit_f64<E>(self, value: f64) -> Result<JsonNode, E> {
+        Ok(JsonNode::Value(value.into()))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Node, E> {
-        Ok(Node::Value(value.into()))
+    fn visit_str<E>(self, value: &str) -> Result<JsonNode, E> {
+        Ok(JsonNode::Value(value.into()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Node, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<JsonNode, A::Error> {
         if !matches!(self.position, Position::Prompt) {
             let mut items = Vec::new();
             while let Some(node) = elements.next_element_seed(Self { position: Position::Other, ..self })? {
                 self.budget.spend()?;
                 items.push(node.into_value());
             }
-            return Ok(Node::Value(Value::Array(items)));
+            return Ok(JsonNode::Value(Value::Array(items)));
         }
         let mut ids = Vec::new();
         let mut rest = Vec::new();
@@ -187,17 +187,17 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
                 }
             }
         }
-        Ok(Node::List { ids, rest })
+        Ok(JsonNode::List { ids, rest })
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Node, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<JsonNode, A::Error> {
         let mut map = Map::new();
         while let Some(key) = members.next_key::<String>()? {
             self.budget.spend()?;
             let value = match self.position {
                 Position::Root(prompt) if key == "prompt" => {
                     match members.next_value_seed(Self { position: Position::Prompt, ..self })? {
-                        Node::Value(value) => value,
+                        JsonNode::Value(value) => value,
                         list => {
                             prompt.set(Some(list));
                             Value::Array(Vec::new())
@@ -208,6 +208,6 @@ impl<'de> Visitor<'de> for NodeSeed<'_> {
             };
             map.insert(key, value);
         }
-        Ok(Node::Value(Value::Object(map)))
+        Ok(JsonNode::Value(Value::Object(map)))
     }
 }

@@ -10,7 +10,7 @@ use crate::openai::{
     fields::{Fields, integer_of, number_of, wrong},
     guide::{self, Asked},
     messages::{self, short_string},
-    parse::{Node, ValueBudget, heap_bytes},
+    parse::{JsonNode, ValueBudget, heap_bytes},
     tools::{self, Tools},
     validate::{
         CHOICES_MAX, LOGIT_BIAS_MAX, STOP_BYTES_MAX, STOP_TOKENS_MAX, STOPS_MAX, TOP_LOGPROBS_MAX, UNSUPPORTED,
@@ -367,14 +367,14 @@ fn tokens(param: &str, items: &[Value]) -> Result<Vec<TokenId>, ValidateError> {
     items.iter().map(|item| integer_of(param, item, 0, i64::from(u32::MAX)).map(|id| id as TokenId)).collect()
 }
 
-fn prompts(node: Option<Node>, max: usize) -> Result<Vec<PromptInput>, ValidateError> {
+fn prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>, ValidateError> {
     match node {
         None => Err(ValidateError::Missing("prompt".into())),
-        Some(Node::Value(other)) if !other.is_string() => {
+        Some(JsonNode::Value(other)) if !other.is_string() => {
             Err(wrong("prompt", "a string, a list of strings, or token ids", &other))
         }
-        Some(Node::List { ids, rest })
-            if ids.is_empty() && !matches!(rest.first(), None | Some(Node::Value(Value::Number(_)))) =>
+        Some(JsonNode::List { ids, rest })
+            if ids.is_empty() && !matches!(rest.first(), None | Some(JsonNode::Value(Value::Number(_)))) =>
         {
             if rest.len() > max {
                 return Err(ValidateError::value("prompt", format!("may hold at most {max} prompts (--prompts-max)")));
@@ -385,12 +385,12 @@ fn prompts(node: Option<Node>, max: usize) -> Result<Vec<PromptInput>, ValidateE
     }
 }
 
-fn prompt(param: &str, node: Node) -> Result<PromptInput, ValidateError> {
+fn prompt(param: &str, node: JsonNode) -> Result<PromptInput, ValidateError> {
     match node {
-        Node::Value(Value::String(text)) => Ok(PromptInput::Text(text)),
-        Node::Value(other) => Err(wrong(param, "a string or a list of token ids", &other)),
-        Node::List { mut ids, rest } => {
-            ids.extend(tokens(param, &rest.into_iter().map(Node::into_value).collect::<Vec<_>>())?);
+        JsonNode::Value(Value::String(text)) => Ok(PromptInput::Text(text)),
+        JsonNode::Value(other) => Err(wrong(param, "a string or a list of token ids", &other)),
+        JsonNode::List { mut ids, rest } => {
+            ids.extend(tokens(param, &rest.into_iter().map(JsonNode::into_value).collect::<Vec<_>>())?);
             if ids.is_empty() {
                 return Err(ValidateError::value(param, "must not be an empty list"));
             }

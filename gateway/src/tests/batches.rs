@@ -16,11 +16,11 @@ fn overloaded() -> Plan {
 async fn admitted_batch_survives_queue_rejections_and_keeps_its_seeds() {
     let queued = AtomicUsize::new(0);
     let cluster = Cluster::new(move |call| {
-        if call.part.spare_only || queued.fetch_add(1, Ordering::Relaxed) % 2 == 1 {
+        if call.part.best_effort || queued.fetch_add(1, Ordering::Relaxed) % 2 == 1 {
             return overloaded();
         }
         assert_eq!(call.spec.choices, 1);
-        assert_eq!(call.part.prompt_paid, call.spec.sampling.seed != 7);
+        assert_eq!(call.part.prompt_charged, call.spec.sampling.seed != 7);
         Plan::text(&format!("{}/{}", call.part.index, call.spec.sampling.seed), FinishReason::Stop)
     });
     let reply =
@@ -31,7 +31,7 @@ async fn admitted_batch_survives_queue_rejections_and_keeps_its_seeds() {
 }
 
 #[tokio::test]
-async fn batch_is_rejected_when_its_first_sequence_is() {
+async fn rejected_first_sequence_rejects_the_batch() {
     let cluster = Cluster::new(|_| overloaded());
     let reply = Local::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "stream": true})).await;
     assert_eq!(reply.status, 503);

@@ -91,7 +91,7 @@ async fn connect_http2(remote: &Remote, tasks: &mut JoinSet<hyper::Result<()>>) 
 }
 
 #[tokio::test]
-async fn permits_are_shared_only_when_there_are_several_tenants() {
+async fn tenant_share_of_permits_applies_only_with_several_tenants() {
     for (tenants, admitted, status) in [(&[NOISY][..], 8, 503), (&[NOISY, QUIET], 4, 429)] {
         let local = Local::with(&cluster(), config(tenants, Limits { requests_max: 8, ..Limits::default() }));
         let mut held: Vec<_> = (0..admitted).map(|_| Box::pin(local.send(request(NOISY, unfinished(1))))).collect();
@@ -181,7 +181,7 @@ async fn early_refusal_leaves_the_connection_usable() {
 }
 
 #[tokio::test]
-async fn refusal_of_a_stalled_body_announces_the_close() {
+async fn rejecting_a_stalled_body_sends_connection_close() {
     let remote = Remote::new(&cluster(), config(&[QUIET], Limits { body_timeout: SHORT, ..Limits::default() })).await;
     for (tenant, status) in [("unknown", "401"), (QUIET, "408")] {
         let mut socket = TcpStream::connect(remote.address).await.unwrap();

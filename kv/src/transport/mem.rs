@@ -74,7 +74,7 @@ pub(crate) fn copy_pages(
     progress: &Progress,
     mut look: impl FnMut() -> Result<(), TransferError>,
 ) -> Result<(), TransferError> {
-    // Two transfers can each hold what the other waits for only if a lease has ended, which `look` detects.
+    // Two transfers can deadlock only if a lease has ended, which `look` detects.
     let mut keep_waiting = || progress.halted().and_then(|()| look());
     let _guards = match batch.direction {
         Direction::Pull => [

@@ -177,7 +177,7 @@ impl Turn<'_> {
             let all = || (0..tasks).for_each(|task| job(0, task));
             return catch_unwind(AssertUnwindSafe(all)).map_err(|_| TaskPanicked);
         }
-        assert!(tasks < u32::MAX as usize / 2, "a job has fewer tasks than half a word counts");
+        assert!(tasks < u32::MAX as usize / 2, "a job's task count must fit in 31 bits");
         shared.finished.store(0, Ordering::Relaxed);
         shared.panicked.store(false, Ordering::Relaxed);
         let address: *const &Job<'_> = &job;

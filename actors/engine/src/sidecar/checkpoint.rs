@@ -11,7 +11,7 @@ use std::{
 
 use crate::{hub, identity::Checkpoint, loader::LoadError};
 
-/// The local files that stand for an external engine's checkpoint.
+/// The local files that identify an external engine's checkpoint.
 #[derive(Debug, Clone)]
 pub(super) struct CheckpointSource {
     /// The resolved value of `--model`.

@@ -23,7 +23,7 @@ use super::{
     http::Server,
     inventory::Inventory,
     io::{Facts, Io, Launch, News, Shared},
-    watchdog::{Action, PROBE_ID, ServerWatchdog},
+    watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction},
     words::Words,
 };
 use crate::contract::{
@@ -63,7 +63,7 @@ pub(super) struct SidecarEngine {
     /// When a first token last came.
     first: Option<Instant>,
     /// Whether the server's cache may hold a salted prompt.
-    served_salted: bool,
+    has_salted_prompts: bool,
     watchdog: ServerWatchdog,
     /// Cancels the latest probe request when dropped.
     probe: Option<oneshot::Sender<()>>,
@@ -103,7 +103,7 @@ impl SidecarEngine {
             faults: HashMap::new(),
             totals: EngineLoad::default(),
             first: None,
-            served_salted: false,
+            has_salted_prompts: false,
             watchdog: ServerWatchdog::new(options.stall),
             probe: None,
             capabilities,
@@ -156,13 +156,13 @@ impl SidecarEngine {
     fn check_for_stall(&mut self, now: Instant, output: &mut StepOutput) {
         match self.watchdog.check(now, self.flights.values_mut().map(|airborne| &mut airborne.flight)) {
             None => {}
-            Some(Action::FailAll) => {
+            Some(WatchdogAction::FailAll) => {
                 let reason = self.watchdog.stall_reason().unwrap_or_default();
                 tracing::error!(engine = %self.dialect, reason, "engine stalled; restart the server if it does not recover");
                 self.abandon(&reason, output);
                 self.send_probe();
             }
-            Some(Action::Fail(expired)) => {
+            Some(WatchdogAction::Fail(expired)) => {
                 for id in expired {
                     self.end(id);
                     self.fail(
@@ -172,7 +172,7 @@ impl SidecarEngine {
                     );
                 }
             }
-            Some(Action::Probe) => self.send_probe(),
+            Some(WatchdogAction::Probe) => self.send_probe(),
         }
     }
 
@@ -191,8 +191,12 @@ impl SidecarEngine {
             priority: 0,
             guide: None,
         };
-        let setting =
-            Setting { model: self.facts.model.as_deref(), words: &self.words, seed, served_salted: self.served_salted };
+        let setting = Setting {
+            model: self.facts.model.as_deref(),
+            words: &self.words,
+            seed,
+            has_salted_prompts: self.has_salted_prompts,
+        };
         let Ok(call) = dialect::write(self.dialect, &request, &setting) else { return };
         let Ok(io) = &self.io else { return };
         let reader = dialect::reader(self.dialect, &request, &self.words);
@@ -295,12 +299,12 @@ impl SidecarEngine {
             let room = self.context().saturating_sub(request.prompt.len());
             request.stop.tokens_max = request.stop.tokens_max.min(u32::try_from(room).unwrap_or(u32::MAX)).max(1);
             let (seed, id) = (self.capabilities.card.hash_seed, request.id);
-            self.served_salted |= request.hash_seed != seed;
+            self.has_salted_prompts |= request.hash_seed != seed;
             let setting = Setting {
                 model: self.facts.model.as_deref(),
                 words: &self.words,
                 seed,
-                served_salted: self.served_salted,
+                has_salted_prompts: self.has_salted_prompts,
             };
             let call = match dialect::write(self.dialect, &request, &setting) {
                 Ok(call) => call,

@@ -122,7 +122,7 @@ pub struct ServerOptions {
     pub replay: Option<Endpoint>,
     /// File with the key that it wants as `Authorization: Bearer KEY`. Read once; the key is never logged.
     pub key_file: Option<PathBuf>,
-    /// When the server counts as hung.
+    /// Stall detection thresholds.
     pub stall: StallConfig,
 }
 
@@ -178,7 +178,7 @@ impl SidecarModel {
             );
         }
         // The checkpoint can change at run time, so it is part of the model version but not of the fixed seed. This
-        // is safe because an external engine's block hashes are only routing hints: its blocks never leave it.
+        // is safe because an external engine's block hashes are only routing hints: KV is never transferred.
         let identity = KvIdentity {
             model: &id,
             checkpoint: "",

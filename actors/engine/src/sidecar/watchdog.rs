@@ -22,7 +22,7 @@ const NEXT_TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What the engine must do after a check.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum WatchdogAction {
     /// The server just stalled: fail every request and send the first probe.
     FailAll,
     /// Fail these requests, which timed out individually.
@@ -69,7 +69,11 @@ impl ServerWatchdog {
     }
 
     /// Advances the timers, at most once per [`CHECK_INTERVAL`].
-    pub(super) fn check<'a>(&mut self, now: Instant, flights: impl Iterator<Item = &'a mut Flight>) -> Option<Action> {
+    pub(super) fn check<'a>(
+        &mut self,
+        now: Instant,
+        flights: impl Iterator<Item = &'a mut Flight>,
+    ) -> Option<WatchdogAction> {
         if self.last_check.is_some_and(|last| now < last + CHECK_INTERVAL) {
             return None;
         }
@@ -86,7 +90,7 @@ impl ServerWatchdog {
         if self.timer.exceeds(self.config.timeout) {
             self.timer.reset();
             let was_stalled = std::mem::replace(&mut self.stalled, true);
-            return Some(if was_stalled { Action::Probe } else { Action::FailAll });
+            return Some(if was_stalled { WatchdogAction::Probe } else { WatchdogAction::FailAll });
         }
         let mut expired = Vec::new();
         for flight in flights {
@@ -96,7 +100,7 @@ impl ServerWatchdog {
                 expired.push(flight.request.id);
             }
         }
-        (!expired.is_empty()).then_some(Action::Fail(expired))
+        (!expired.is_empty()).then_some(WatchdogAction::Fail(expired))
     }
 }
 
@@ -106,7 +110,7 @@ mod tests {
     use crate::sidecar::tests::request;
 
     /// Checks one silent request every `interval`; returns the first action and the number of checks before it.
-    fn first_action(prompt_tokens: usize, interval: Duration, server_active: bool) -> Option<(Action, u32)> {
+    fn first_action(prompt_tokens: usize, interval: Duration, server_active: bool) -> Option<(WatchdogAction, u32)> {
         let start = Instant::now();
         let mut flight = Flight::new(request(1, &vec![1; prompt_tokens]), 0, start);
         let mut watchdog = ServerWatchdog::new(StallConfig::default());
@@ -120,16 +124,16 @@ mod tests {
 
     #[test]
     fn long_prefill_is_not_a_stall() {
-        assert_eq!(first_action(20_000, CHECK_INTERVAL, false), Some((Action::FailAll, 420 * 4)));
+        assert_eq!(first_action(20_000, CHECK_INTERVAL, false), Some((WatchdogAction::FailAll, 420 * 4)));
     }
 
     #[test]
     fn time_spent_suspended_is_not_counted() {
-        assert_eq!(first_action(1, Duration::from_secs(3_600), false), Some((Action::FailAll, 20 * 4)));
+        assert_eq!(first_action(1, Duration::from_secs(3_600), false), Some((WatchdogAction::FailAll, 20 * 4)));
     }
 
     #[test]
     fn stuck_request_on_an_active_server_fails_alone() {
-        assert_eq!(first_action(1, CHECK_INTERVAL, true), Some((Action::Fail(vec![SequenceId(1)]), 300 * 4)));
+        assert_eq!(first_action(1, CHECK_INTERVAL, true), Some((WatchdogAction::Fail(vec![SequenceId(1)]), 300 * 4)));
     }
 }

@@ -225,7 +225,7 @@ fn a_baseline_takes_differences_and_begins_anew_with_each_life() {
 }
 
 #[test]
-fn saturated_decode_workers_get_help_when_requests_arrive_in_waves() {
+fn saturated_decode_pool_grows_under_bursty_arrivals() {
     let mut cluster = Cluster::new(fleet(0, 2, 2), Rules { scales: false, ..Cluster::acting() });
     for interval in 0..12 {
         let mut observation = cluster.flow(Load { rate: 5.0, prompt: 20.0, answer: 500.0 });

@@ -36,7 +36,7 @@ pub enum Spend {
 /// The most output that one choice can generate.
 #[derive(Debug, Clone, Copy)]
 pub struct OutputLimit {
-    /// Its `max_tokens`.
+    /// The request's `max_tokens`.
     pub tokens: u64,
     /// The limit is the rest of the context, as when the client omits `max_tokens`.
     pub fills_context: bool,
@@ -69,7 +69,7 @@ impl Account {
         self.balance.min(0).unsigned_abs()
     }
 
-    /// Voids the rest of an expired lease.
+    /// Discards the unused tokens of an expired lease.
     fn expire(&mut self, now: Duration) {
         if now >= self.until {
             self.balance = self.balance.min(0);

@@ -12,7 +12,7 @@ use super::{
         below::Below,
         fleet::Slot,
         policy::Question,
-        queue::rooms::{HeldBack, spare_limit},
+        queue::rooms::{HeldBack, best_effort_limit},
     },
     Ask, Desk, Ticket,
 };
@@ -64,9 +64,9 @@ impl Desk {
         self.list(ask, 0, now);
         self.eligible.iter().any(|&slot| {
             let limits = self.fleet.places[slot];
-            self.fleet.in_flight(slot).saturating_add(ask.choices.max(1)) <= spare_limit(limits.sequences)
+            self.fleet.in_flight(slot).saturating_add(ask.choices.max(1)) <= best_effort_limit(limits.sequences)
                 && self.fleet.queued_tokens(slot) < u64::from(limits.step_tokens)
-                && (limits.blocks == 0 || self.fleet.blocks(slot) <= u64::from(spare_limit(limits.blocks)))
+                && (limits.blocks == 0 || self.fleet.blocks(slot) <= u64::from(best_effort_limit(limits.blocks)))
         })
     }
 

@@ -1,6 +1,7 @@
 //! Who may not have a request.
 //!
-//! These stand in every policy: [`Excluded`], [`Pinned`], [`Selected`], [`Revised`], [`Adapted`], [`KvCapacityFilter`], [`Tainted`]. The others are asked for in the
+//! Every policy includes [`Excluded`], [`Pinned`], [`Selected`], [`Revised`], [`Adapted`], [`KvCapacityFilter`],
+//! and [`Tainted`]. The other filters are enabled in the
 //! configuration. What depends on labels alone is judged once for each set of labels, not for each worker.
 
 use super::{Filter, Params, PolicyError, Question};

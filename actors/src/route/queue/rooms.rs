@@ -25,9 +25,9 @@ pub struct Rooms {
     pub kv_percent: u32,
 }
 
-/// How much of a worker's `capacity` spare-only requests may fill: three quarters, rounded down.
+/// How much of a worker's `capacity` best-effort requests may fill: three quarters, rounded down.
 #[must_use]
-pub const fn spare_limit(capacity: u32) -> u32 {
+pub const fn best_effort_limit(capacity: u32) -> u32 {
     capacity - capacity.div_ceil(4)
 }
 

@@ -32,8 +32,8 @@ pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Call {
         "frequency_penalty": sampling.frequency_penalty,
         "logit_bias": bias,
         "samplers": ["penalties", "top_k", "top_p", "min_p", "temperature"],
-        // llama.cpp cannot partition its cache, so no request may read it once it holds a salted prompt.
-        "cache_prompt": !setting.served_salted,
+        // llama.cpp cannot partition its cache, so prefix caching is disabled after the first salted prompt.
+        "cache_prompt": !setting.has_salted_prompts,
         "stream": true,
         "return_tokens": true,
         "timings_per_token": true,

@@ -76,7 +76,7 @@ pub(super) struct Setting<'a> {
     /// The model's own seed; a sequence with another one has a cache of its own.
     pub(super) seed: HashSeed,
     /// Whether this sequence or an earlier one has a cache salt.
-    pub(super) served_salted: bool,
+    pub(super) has_salted_prompts: bool,
 }
 
 /// Takes out what the model's makers ask for and this server has no field for: no client asked for it, and the server reads the

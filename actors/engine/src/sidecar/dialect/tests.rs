@@ -21,7 +21,7 @@ fn words() -> Arc<Words> {
 
 fn body(dialect: Dialect, request: &SequenceRequest) -> Value {
     let words = words();
-    let setting = Setting { model: Some("theirs"), words: &words, seed: SEED, served_salted: false };
+    let setting = Setting { model: Some("theirs"), words: &words, seed: SEED, has_salted_prompts: false };
     write(dialect, request, &setting).expect("can be said").body
 }
 
