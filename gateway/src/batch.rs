@@ -39,6 +39,8 @@ const SLOW_START_GROWTH: usize = 4;
 const PENDING_MAX: usize = 16;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Lets an admitted batch wait about 15 seconds for a restarting worker, as a running sequence does.
+const UNAVAILABLE_RETRIES_MAX: u32 = 20;
 
 /// Progress of one call: acceptance, then its frames.
 pub(crate) enum PartEvent {
@@ -68,7 +70,7 @@ pub(crate) struct Batch {
     prompts: Vec<Call>,
     deadline: Option<Instant>,
     /// Set for streamed responses, whose client may stop reading.
-    buffer: Option<Arc<BufferBudget>>,
+    buffer: Option<BufferBudget>,
     unsent: VecDeque<Sequences>,
     pending: Vec<Part>,
     /// Accepted calls in round-robin order.
@@ -78,6 +80,7 @@ pub(crate) struct Batch {
     /// Calls that may be sent now.
     credits: usize,
     backoff: Duration,
+    unavailable_retries: u32,
     retry: Option<Pin<Box<Sleep>>>,
 }
 
@@ -86,7 +89,7 @@ impl Batch {
         backend: Arc<dyn Backend>,
         prompts: Vec<Call>,
         deadline: Option<Instant>,
-        buffer: Option<Arc<BufferBudget>>,
+        buffer: Option<BufferBudget>,
     ) -> Self {
         let unsent =
             prompts.iter().enumerate().map(|(prompt, call)| Sequences { prompt, choices: 0..call.spec.choices });
@@ -101,6 +104,7 @@ impl Batch {
             admitted: false,
             credits: 1,
             backoff: BACKOFF_MIN,
+            unavailable_retries: 0,
             retry: None,
         }
     }
@@ -176,6 +180,7 @@ impl Batch {
                 self.admitted = true;
                 self.credits += SLOW_START_GROWTH;
                 self.backoff = BACKOFF_MIN;
+                self.unavailable_retries = 0;
             }
         }
     }
@@ -197,7 +202,7 @@ impl Batch {
             .err_into()
             .boxed();
         if let Some(budget) = &self.buffer {
-            events = ReadAhead::new(events, budget.clone()).boxed();
+            events = ReadAhead::new(events, budget).boxed();
         }
         self.pending.push(Part { sequences, best_effort, events });
     }
@@ -207,7 +212,10 @@ impl Batch {
         let retryable = match &fault {
             Fault::Generate(GenerateError::Overloaded { .. }) => self.admitted || part.best_effort,
             Fault::Generate(GenerateError::TenantLimit { .. }) => self.admitted,
-            Fault::Generate(GenerateError::Unavailable(_)) => part.best_effort,
+            Fault::Generate(GenerateError::Unavailable(_)) => {
+                self.unavailable_retries += u32::from(!part.best_effort);
+                part.best_effort || (self.admitted && self.unavailable_retries <= UNAVAILABLE_RETRIES_MAX)
+            }
             _ => false,
         };
         if !retryable {

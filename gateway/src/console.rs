@@ -60,7 +60,7 @@ async fn data(State(app): State<Arc<App>>, Path(what): Path<String>, headers: He
         may_see(&app, &headers)?;
         let unknown = || HttpFault::UnknownRoute { method: "GET".to_owned(), path: format!("/ui/data/{what:.100}") };
         let view = view(&what).ok_or_else(unknown)?;
-        app.in_time(async {
+        app.with_timeout(ticket.since(), async {
             // Never closed, so it is only ever waited for.
             let _turn = app.views.acquire().await.ok();
             Ok(app.backend.view(view).await?)

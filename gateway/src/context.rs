@@ -2,7 +2,7 @@
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use axum::body::Body;
@@ -26,8 +26,7 @@ use crate::{
     manner::Manner,
     pool::TokenizerPool,
     prompt::PromptModels,
-    quota::Tenant,
-    read_ahead::BufferBudget,
+    quota::{Quota, Tenant},
     version_affinity::VersionAffinity,
 };
 
@@ -35,9 +34,6 @@ use crate::{
 pub(crate) const REQUEST_ID: &str = "x-request-id";
 /// Longest request name that is taken from a client.
 const REQUEST_ID_BYTES_MAX: usize = 128;
-
-/// Timeout for preprocessing a request when no total timeout is set.
-const PREPROCESS_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// One gateway's parts.
 pub(crate) struct App {
@@ -50,7 +46,7 @@ pub(crate) struct App {
     pub(crate) metrics_render: crate::MetricsRender,
     /// Views of the cluster that are being made.
     pub(crate) views: Semaphore,
-    pub(crate) stream_buffer: Arc<BufferBudget>,
+    pub(crate) stream_buffer: Arc<Quota>,
 }
 
 /// The names of one request.
@@ -157,9 +153,15 @@ impl App {
         self.version_affinity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs what comes before a worker is asked, for no longer than a whole request may take.
-    pub(crate) async fn in_time<T>(&self, work: impl Future<Output = Result<T, Fault>>) -> Result<T, Fault> {
-        let ended = tokio::time::timeout(self.config.request_max().unwrap_or(PREPROCESS_TIMEOUT), work).await;
+    /// Bounds a step before generation by the idle timeout and by what is left of the request's total timeout.
+    pub(crate) async fn with_timeout<T>(
+        &self,
+        arrival: Instant,
+        work: impl Future<Output = Result<T, Fault>>,
+    ) -> Result<T, Fault> {
+        let idle = Duration::from_millis(self.config.stream_idle_ms_max);
+        let limit = self.config.request_max().map_or(idle, |total| total.saturating_sub(arrival.elapsed()).min(idle));
+        let ended = tokio::time::timeout(limit, work).await;
         ended.unwrap_or(Err(Fault::Generate(GenerateError::Deadline)))
     }
 

@@ -76,7 +76,7 @@ pub(crate) async fn serve<R: ApiRequest>(
     request: Request<Body>,
 ) -> Response {
     let mut ticket = app.admission.arrive(R::ROUTE);
-    let mut dispatch = match app.in_time(Dispatch::<R>::admit(&app, &mut ticket, request)).await {
+    let mut dispatch = match app.with_timeout(ticket.since(), Dispatch::<R>::admit(&app, &mut ticket, request)).await {
         Ok(dispatch) => dispatch,
         Err(fault) => return reply::refuse(&fault, ticket),
     };
@@ -116,7 +116,7 @@ impl<R: ApiRequest> Dispatch<R> {
             && let Some(ServedModel { card, version, .. }) = self.next_version(app, &tried)
         {
             let context_length = card.context_length;
-            let result = match app.in_time(self.preprocess(app, &mut ticket, card)).await {
+            let result = match app.with_timeout(ticket.since(), self.preprocess(app, &mut ticket, card)).await {
                 Ok(job) => respond(app, RequestMeta { names, who: &self.who, manner: &self.manner }, ticket, job).await,
                 Err(fault) => Err(RunFault { fault, ticket }),
             };

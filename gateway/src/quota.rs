@@ -78,9 +78,14 @@ impl Quota {
         Arc::new(Self { resource, usage: Mutex::default() })
     }
 
+    /// Returns a reservation of zero, to be resized later.
+    pub(crate) fn empty_reservation(self: &Arc<Self>, tenant: &Tenant) -> Reservation {
+        Reservation { quota: self.clone(), tenant: tenant.clone(), amount: 0 }
+    }
+
     /// Reserves `amount` for `tenant`. Never waits.
     pub(crate) fn reserve(self: &Arc<Self>, tenant: &Tenant, amount: usize) -> Result<Reservation, QuotaError> {
-        let mut reservation = Reservation { quota: self.clone(), tenant: tenant.clone(), amount: 0 };
+        let mut reservation = self.empty_reservation(tenant);
         reservation.resize(amount)?;
         Ok(reservation)
     }

@@ -4,17 +4,13 @@
 //! engine has finished. A [`ReadAhead`] therefore owns a task that takes over when its consumer lags and buffers the
 //! output. A consumer that keeps up polls the source directly, without a task switch per token.
 //!
-//! All buffers share one [`BufferBudget`]. When it is exhausted, streams fall back to backpressure, and a stream whose
-//! consumer then reads nothing for [`STALLED_TICKS_MAX`] ticks is cancelled.
+//! Buffers are charged to a per-tenant [`Quota`]. A stream whose buffer outgrows the quota is cancelled.
 
 use std::{
     collections::VecDeque,
     future::poll_fn,
     pin::Pin,
-    sync::{
-        Arc, Mutex, Weak,
-        atomic::{AtomicUsize, Ordering},
-    },
+    sync::{Arc, Mutex, Weak},
     task::{Context, Poll, Waker, ready},
     time::Duration,
 };
@@ -26,84 +22,67 @@ use tokio::{task::JoinSet, time::timeout};
 use crate::{
     batch::{PartEvent, PartStream},
     error::Fault,
+    quota::{Quota, Reservation, Tenant},
 };
 
 /// How often the task checks whether the consumer lags.
 const TICK: Duration = Duration::from_millis(250);
-const STALLED_TICKS_MAX: u32 = 20;
+/// Buffers are charged in whole units, rounded down, so a stream that lags briefly is never cancelled.
+const CHARGE_UNIT_BYTES: usize = 32 << 10;
 
 type Item = Result<PartEvent, Fault>;
 
-/// The bytes buffered by all streams of a gateway. Each stream may exceed the limit by one frame.
-#[derive(Debug)]
+/// The quota and tenant that a request's buffers are charged to.
 pub(crate) struct BufferBudget {
-    used: AtomicUsize,
-    limit: usize,
+    pub(crate) quota: Arc<Quota>,
+    pub(crate) tenant: Tenant,
 }
 
-impl BufferBudget {
-    pub(crate) fn new(limit: usize) -> Arc<Self> {
-        Arc::new(Self { used: AtomicUsize::new(0), limit })
-    }
-}
-
-/// Returns one item's bytes to the budget when dropped.
-struct BufferPermit {
-    budget: Arc<BufferBudget>,
-    bytes: usize,
-}
-
-impl BufferPermit {
-    fn new(budget: &Arc<BufferBudget>, item: &Item) -> Self {
-        let mut bytes = size_of::<(Item, Self)>();
-        if let Ok(PartEvent::Frame(frame)) = item {
-            bytes += frame.tokens.iter().map(|token| size_of_val(token) + size_of_val(&*token.top)).sum::<usize>();
-        }
-        budget.used.fetch_add(bytes, Ordering::Relaxed);
-        Self { budget: budget.clone(), bytes }
-    }
-}
-
-impl Drop for BufferPermit {
-    fn drop(&mut self) {
-        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
+fn item_bytes(item: &Item) -> usize {
+    let tokens = match item {
+        Ok(PartEvent::Frame(frame)) => frame.tokens.as_slice(),
+        _ => &[],
+    };
+    size_of::<Item>() + tokens.iter().map(|token| size_of_val(token) + size_of_val(&*token.top)).sum::<usize>()
 }
 
 struct State {
     /// `None` once the source has ended or was cancelled.
     source: Option<PartStream>,
-    buffer: VecDeque<(Item, BufferPermit)>,
-    budget: Arc<BufferBudget>,
+    buffer: VecDeque<Item>,
+    buffered_bytes: usize,
+    reservation: Reservation,
     consumer: Waker,
     /// The consumer has read everything available since the last tick.
     caught_up: bool,
-    /// Ticks since the consumer last read from a non-empty buffer.
-    stalled_ticks: u32,
 }
 
 impl State {
-    fn is_full(&self) -> bool {
-        !self.buffer.is_empty() && self.budget.used.load(Ordering::Relaxed) >= self.budget.limit
+    /// Returns false if the quota does not allow the buffer to grow to `bytes`.
+    fn charge(&mut self, bytes: usize) -> bool {
+        self.buffered_bytes = bytes;
+        self.reservation.resize(bytes - bytes % CHARGE_UNIT_BYTES).is_ok()
     }
 
-    fn push(&mut self, item: Item) {
-        let permit = BufferPermit::new(&self.budget, &item);
-        self.buffer.push_back((item, permit));
-    }
-
-    fn tick(&mut self) {
-        self.caught_up = false;
-        self.stalled_ticks += u32::from(!self.buffer.is_empty());
-        if self.stalled_ticks >= STALLED_TICKS_MAX && self.is_full() && self.source.take().is_some() {
+    fn push(&mut self, mut item: Item) {
+        if !self.charge(self.buffered_bytes + item_bytes(&item)) {
+            self.source = None;
             self.buffer = VecDeque::new();
-            self.push(Err(Fault::SlowReader));
+            item = Err(Fault::SlowReader);
+            self.charge(item_bytes(&item));
         }
+        self.buffer.push_back(item);
+    }
+
+    fn pop(&mut self) -> Option<Item> {
+        let item = self.buffer.pop_front()?;
+        self.charge(self.buffered_bytes - item_bytes(&item));
+        Some(item)
     }
 
     /// Buffers the source's output while the consumer lags. Ready when the source has ended.
     fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while !self.caught_up && !self.is_full() {
+        while !self.caught_up {
             let Some(source) = &mut self.source else { return Poll::Ready(()) };
             match ready!(source.poll_next_unpin(cx)) {
                 Some(item) => self.push(item),
@@ -123,14 +102,14 @@ pub(crate) struct ReadAhead {
 }
 
 impl ReadAhead {
-    pub(crate) fn new(source: PartStream, budget: Arc<BufferBudget>) -> Self {
+    pub(crate) fn new(source: PartStream, budget: &BufferBudget) -> Self {
         let state = Arc::new(Mutex::new(State {
             source: Some(source),
             buffer: VecDeque::new(),
-            budget,
+            buffered_bytes: 0,
+            reservation: budget.quota.empty_reservation(&budget.tenant),
             consumer: Waker::noop().clone(),
             caught_up: true,
-            stalled_ticks: 0,
         }));
         let mut task = JoinSet::new();
         task.spawn(fill(Arc::downgrade(&state)));
@@ -145,8 +124,7 @@ impl Stream for ReadAhead {
         let Ok(mut state) = self.state.lock() else {
             return Poll::Ready(Some(Err(GenerateError::Internal("the read-ahead task panicked".to_owned()).into())));
         };
-        if let Some((item, _permit)) = state.buffer.pop_front() {
-            state.stalled_ticks = 0;
+        if let Some(item) = state.pop() {
             return Poll::Ready(Some(item));
         }
         let Some(source) = &mut state.source else { return Poll::Ready(None) };
@@ -167,7 +145,7 @@ impl Stream for ReadAhead {
 async fn fill(state: Weak<Mutex<State>>) {
     let poll = |cx: &mut Context<'_>| with_state(&state, |state| state.poll_fill(cx)).unwrap_or(Poll::Ready(()));
     while timeout(TICK, poll_fn(poll)).await.is_err() {
-        with_state(&state, State::tick);
+        with_state(&state, |state| state.caught_up = false);
     }
 }
 
@@ -182,41 +160,45 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
+    use crate::quota::Resource;
 
-    /// A stream of 100 events, and a receiver that resolves when its source is dropped.
-    fn read_ahead(budget: &Arc<BufferBudget>) -> (ReadAhead, oneshot::Receiver<()>) {
-        let (guard, dropped) = oneshot::channel();
-        let source = stream::iter(0..100).map(move |_| {
+    const CAPACITY: usize = 1 << 20;
+
+    fn quota() -> Arc<Quota> {
+        Quota::new(Resource { capacity: CAPACITY, unit: "bytes", flag: "stream-buffer-size" })
+    }
+
+    fn events_in(bytes: usize) -> usize {
+        bytes / size_of::<Item>()
+    }
+
+    /// Returns a stream of `events` that is left unread until its source has been dropped.
+    async fn unread_stream(quota: &Arc<Quota>, tenant: &str, events: usize) -> ReadAhead {
+        let (guard, dropped) = oneshot::channel::<()>();
+        let source = stream::iter(0..events).map(move |_| {
             let _held = &guard;
             Ok(PartEvent::Accepted)
         });
-        (ReadAhead::new(source.boxed(), budget.clone()), dropped)
+        let budget = BufferBudget { quota: quota.clone(), tenant: Tenant { name: tenant.into(), share_percent: 50 } };
+        let stream = ReadAhead::new(source.boxed(), &budget);
+        dropped.await.expect_err("the source is dropped");
+        stream
     }
 
     #[tokio::test]
     async fn unread_stream_releases_its_source_and_loses_nothing() {
-        let budget = BufferBudget::new(1 << 20);
-        let (stream, dropped) = read_ahead(&budget);
-        dropped.await.expect_err("the source is dropped");
-        assert_eq!(stream.count().await, 100);
-        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
+        let quota = quota();
+        let mut stream = unread_stream(&quota, "a", 1_000).await;
+        assert_eq!(stream.by_ref().count().await, 1_000);
+        assert_eq!(quota.available(), CAPACITY);
     }
 
     #[tokio::test]
-    async fn full_buffer_cancels_only_the_stalled_reader() {
-        let budget = BufferBudget::new(0);
-        let (mut stalled, dropped) = read_ahead(&budget);
-        let (mut slow, _) = read_ahead(&budget);
-        for _ in 0..2 * STALLED_TICKS_MAX {
-            for stream in [&stalled, &slow] {
-                let mut state = stream.state.lock().expect("not poisoned");
-                state.tick();
-                assert!(state.poll_fill(&mut Context::from_waker(Waker::noop())).is_pending());
-                assert_eq!(state.buffer.len(), 1);
-            }
-            assert!(matches!(slow.next().await, Some(Ok(_))));
-        }
-        dropped.await.expect_err("the source is dropped");
-        assert!(matches!(stalled.next().await, Some(Err(Fault::SlowReader))));
+    async fn tenant_over_its_share_is_cancelled_and_other_tenants_are_not() {
+        let quota = quota();
+        let _whole_share = unread_stream(&quota, "a", events_in(CAPACITY / 2)).await;
+        let events = events_in(CAPACITY / 8);
+        assert!(matches!(unread_stream(&quota, "a", events).await.next().await, Some(Err(Fault::SlowReader))));
+        assert_eq!(unread_stream(&quota, "b", events).await.count().await, events);
     }
 }

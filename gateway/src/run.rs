@@ -31,6 +31,7 @@ use crate::{
         response::buffered_bytes,
         validate::{PromptOrigin, name_field},
     },
+    read_ahead::BufferBudget,
     text::{Answers, Piece, TextRules, Transcript, Usage},
 };
 
@@ -93,7 +94,8 @@ impl Run {
             wishes: start.manner.wishes.clone(),
             slip: slips.get(index).cloned(),
         });
-        let buffer = start.streaming.then(|| app.stream_buffer.clone());
+        let tenant = ticket.tenant().filter(|_| start.streaming).cloned();
+        let buffer = tenant.map(|tenant| BufferBudget { quota: app.stream_buffer.clone(), tenant });
         let mut run = Self {
             parts,
             choices_per_part,

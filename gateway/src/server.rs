@@ -33,7 +33,7 @@ use crate::{
     openai::request::{ChatRequest, CompletionRequest},
     pool::TokenizerPool,
     prompt::{PromptModels, template::TemplateLimits},
-    read_ahead::BufferBudget,
+    quota::{Quota, Resource},
     reply,
 };
 
@@ -141,7 +141,9 @@ async fn warm(app: &App) {
         let models = app.backend.models();
         app.models.retain(&models.iter().map(|served| served.card.bundle_digest.clone()).collect());
         for served in models {
-            if let Err(fault) = app.in_time(app.models.get(&*app.backend, &served.card)).await {
+            if let Err(fault) =
+                app.with_timeout(std::time::Instant::now(), app.models.get(&*app.backend, &served.card)).await
+            {
                 tracing::debug!(model = %served.card.id, error = %fault, "a model's tokenizer is not loaded yet");
             }
         }
@@ -155,7 +157,11 @@ pub(crate) fn app(config: GatewayConfig, backend: Arc<dyn Backend>, metrics_rend
         admission: Admission::new(&config.limits),
         models: PromptModels::new(pool.clone(), TemplateLimits::from(&config.limits)),
         pool,
-        stream_buffer: BufferBudget::new(config.stream_buffer_bytes_max),
+        stream_buffer: Quota::new(Resource {
+            capacity: config.stream_buffer_bytes_max,
+            unit: "bytes",
+            flag: "stream-buffer-size",
+        }),
         config,
         backend,
         metrics_render,

@@ -256,13 +256,13 @@ async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn external_engine_restarted_with_new_weights_becomes_a_new_version() {
+async fn external_engine_with_new_weights_never_serves_as_the_old_version() {
     let deployment = Deployment::start().await;
     let directory = copy_model(&deployment.cluster, "external", false);
     fs::write(directory.join("model.safetensors"), "old").unwrap();
     let engine = Foreign::start();
     let args = ["--engine", "vllm", "--engine-url", &engine.url(), "--model", directory.to_str().unwrap()];
-    let _worker = deployment.add_worker("worker", &args).await;
+    let worker = deployment.add_worker("worker", &args).await;
     let before = deployment.complete(&ask(MODEL, "hello", 2)).await;
 
     let ports = engine.ports();
@@ -270,7 +270,11 @@ async fn external_engine_restarted_with_new_weights_becomes_a_new_version() {
     until("the engine is down", PATIENCE, async || deployment.routable_version("worker").await.is_none()).await;
     fs::write(directory.join("model.safetensors"), "new").unwrap();
     let _engine = Foreign::at(ports);
-    until("the engine is back", PATIENCE, async || deployment.routable_version("worker").await.is_some()).await;
+    until("the change is detected", PATIENCE, async || worker.tail().contains("the model files changed")).await;
+    assert_eq!(deployment.send(&ask(MODEL, "hello", 2)).await.status(), 503);
+
+    deployment.stop_worker(worker).await;
+    let _worker = deployment.add_worker("worker", &args).await;
     assert_ne!(deployment.complete(&ask(MODEL, "hello", 2)).await.version, before.version);
 }
 

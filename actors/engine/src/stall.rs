@@ -15,6 +15,9 @@ pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Only work submitted within this window after the last progress extends the stall timeout.
 const ALLOWANCE_WINDOW: Duration = Duration::from_secs(1);
 
+/// Keeps detection below the gateway's default stream idle timeout, so that streams fail over instead of timing out.
+const MAX_ALLOWANCE: Duration = Duration::from_secs(480);
+
 /// Thresholds for declaring an engine hung.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StallConfig {
@@ -33,7 +36,7 @@ impl Default for StallConfig {
 impl StallConfig {
     /// Returns how long an external server may take to prefill `tokens`.
     pub(crate) fn prefill_allowance(&self, tokens: u64) -> Duration {
-        Duration::from_millis(tokens.saturating_mul(1_000) / self.min_prefill_rate.max(1))
+        Duration::from_millis(tokens.saturating_mul(1_000) / self.min_prefill_rate.max(1)).min(MAX_ALLOWANCE)
     }
 }
 
@@ -119,6 +122,7 @@ mod tests {
     fn pending_prefill_extends_the_timeout() {
         assert_eq!(seconds_until_stall(|_| 0), 20);
         assert_eq!(seconds_until_stall(|_| 5_000), 120);
+        assert_eq!(seconds_until_stall(|_| 1_000_000), 500);
     }
 
     #[test]

@@ -24,6 +24,7 @@ use super::{
 use crate::{
     generate::{Accepted, GenerateError, GenerateFrame, GenerateSpec, KvSource, Moves, RouteNote, RouteRequest, SoFar},
     names,
+    route::wishes::REVISION,
 };
 
 /// Workers tried for one beginning of a request.
@@ -217,6 +218,7 @@ impl Journey {
             self.context.attempt = AttemptId(self.context.attempt.0.saturating_add(1));
             match opened {
                 Ok(opened) => {
+                    self.pin_revision(&routed.worker);
                     if let (Some(slip), Some(receipt)) = (&self.slip, routed.receipt.clone()) {
                         slip.push(receipt);
                     }
@@ -245,6 +247,16 @@ impl Journey {
             }
         }
         Err(tries.verdict())
+    }
+
+    /// Restricts failover and migration to `worker`'s revision label, which a custom model's card may not cover.
+    fn pin_revision(&mut self, worker: &WorkerId) {
+        let catalog = self.inner.view.catalog();
+        if let Some(model) = catalog.models.get(&self.ask.model)
+            && let Ok(index) = model.workers.binary_search_by(|known| known.id.cmp(worker))
+        {
+            self.ask.wishes.revision = model.workers[index].labels.get(REVISION).cloned();
+        }
     }
 
     /// A worker failed the request before its first token.

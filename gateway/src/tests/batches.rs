@@ -36,3 +36,15 @@ async fn rejected_first_sequence_rejects_the_batch() {
     let reply = Local::new(&cluster).completions(json!({"prompt": ["a", "b"], "n": 2, "stream": true})).await;
     assert_eq!(reply.status, 503);
 }
+
+#[tokio::test]
+async fn admitted_batch_waits_for_a_restarting_worker() {
+    let queued = AtomicUsize::new(0);
+    let cluster = Cluster::new(move |call| {
+        if call.part.best_effort || (1..4).contains(&queued.fetch_add(1, Ordering::Relaxed)) {
+            return Plan { accept: Accept::Refuse(GenerateError::Unavailable(String::new())), ..overloaded() };
+        }
+        Plan::text("x", FinishReason::Stop)
+    });
+    assert_eq!(Local::new(&cluster).completions(json!({"prompt": ["a", "b"]})).await.status, 200);
+}

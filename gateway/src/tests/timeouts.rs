@@ -23,7 +23,7 @@ async fn requests_have_no_total_timeout_by_default() {
 #[tokio::test]
 async fn silent_generation_hits_the_idle_timeout() {
     let cluster = Cluster::new(|_| Plan::hang(vec![frame(0, &[byte(b'a')], None)]));
-    let local = Local::with(&cluster, GatewayConfig { stream_idle_ms_max: 100, ..GatewayConfig::default() });
+    let local = Local::with(&cluster, GatewayConfig { stream_idle_ms_max: 1_000, ..GatewayConfig::default() });
     assert_eq!(local.chat(json!({})).await.status, 504);
     let events = local.chat(json!({"stream": true})).await.events();
     assert_eq!(events.last().expect("an event")["error"]["code"], "stream_idle_timeout");

@@ -50,10 +50,10 @@ struct CheckpointFile {
 }
 
 impl Checkpoint {
-    /// Lists a Hugging Face model directory or a single GGUF file.
+    /// Lists a Hugging Face model directory or a GGUF file with its shards.
     pub(crate) fn list(path: &Path) -> Result<Self, LoadError> {
-        let mut paths =
-            if path.is_dir() { list_directory(path).map_err(io_error(path))? } else { vec![path.to_owned()] };
+        let paths = if path.is_dir() { list_directory(path) } else { list_shards(path) };
+        let mut paths = paths.map_err(io_error(path))?;
         paths.sort();
         let files = paths.iter().map(|path| CheckpointFile::stat(path).map_err(io_error(path)));
         Ok(Self { files: files.collect::<Result<_, _>>()?, listed_path: path.to_owned() })
@@ -146,6 +146,19 @@ fn list_directory(directory: &Path) -> io::Result<Vec<PathBuf>> {
         }
     }
     Ok(paths)
+}
+
+/// Expands llama.cpp's `NAME-00001-of-NNNNN.gguf` to all shards of the model.
+fn list_shards(file: &Path) -> io::Result<Vec<PathBuf>> {
+    let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let first = name(file);
+    let Some((prefix, suffix)) = first.rsplit_once("-00001-of-") else { return Ok(vec![file.to_owned()]) };
+    let mut shards = list_directory(&file.with_file_name("."))?;
+    shards.retain(|path| {
+        let shard = name(path);
+        shard.len() == first.len() && shard.starts_with(prefix) && shard.ends_with(suffix)
+    });
+    Ok(shards)
 }
 
 fn is_config(path: &Path) -> bool {

@@ -88,3 +88,15 @@ fn every_identity_field_changes_the_hash_seed() {
     let seeds: BTreeSet<_> = identities.iter().map(KvIdentity::hash_seed).collect();
     assert_eq!(seeds.len(), identities.len());
 }
+
+#[test]
+fn digest_of_a_split_gguf_covers_every_shard() {
+    let [original, retrained] = ["a", "b"].map(|weights| {
+        let directory = tempfile::tempdir().unwrap();
+        let first = directory.path().join("m-00001-of-00002.gguf");
+        fs::write(&first, "metadata").unwrap();
+        fs::write(directory.path().join("m-00002-of-00002.gguf"), weights).unwrap();
+        Checkpoint::list(&first).unwrap().digest(None, SystemTime::now(), &mut |_| {}).unwrap()
+    });
+    assert_ne!(original, retrained);
+}

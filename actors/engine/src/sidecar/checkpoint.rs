@@ -1,49 +1,68 @@
 //! Identifies the checkpoint that an external engine has loaded.
 //!
 //! No engine API reports a weight digest. The identity therefore combines `--model` (its hub commit, or else its
-//! content digest) with the model path that the engine reports. It is recomputed whenever the engine reconnects,
-//! because the engine may have restarted with new weights.
+//! content digest) with the model path that the engine reports each time it connects.
 
 use std::{
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
-use crate::{hub, identity::Checkpoint, loader::LoadError};
+use crate::{
+    hub,
+    identity::{Checkpoint, IdentityOptions},
+    loader::LoadError,
+};
 
-/// The local files that identify an external engine's checkpoint.
+/// The local files that stand for an external engine's checkpoint.
 #[derive(Debug, Clone)]
 pub(super) struct CheckpointSource {
     /// The resolved value of `--model`.
-    pub(super) path: PathBuf,
-    pub(super) digest_cache: Option<PathBuf>,
+    path: PathBuf,
+    options: IdentityOptions,
+    /// The commit or digest of `path` when the tokenizer was loaded from it.
+    pub(super) loaded: String,
 }
 
 impl CheckpointSource {
-    /// Returns false if neither a hub commit nor weight files identify the weights.
-    pub(super) fn identifies_weights(&self) -> Result<bool, LoadError> {
-        Ok(self.hub_commit().is_some() || Checkpoint::list(&self.path)?.has_weights())
-    }
-
-    /// Computes [`crate::ModelCard::checkpoint`]. Blocks while weight files are hashed.
-    pub(super) fn identify(
-        &self,
-        engine_path: Option<&str>,
+    /// Identifies the files at `path`. Blocks while they are hashed.
+    pub(super) fn load(
+        path: &Path,
+        options: &IdentityOptions,
         progress: &mut dyn FnMut(f32),
-    ) -> Result<String, LoadError> {
-        let local = match self.hub_commit() {
-            // Weights in the hub cache are ignored: they are present only if the engine shares that cache.
-            Some(commit) => commit,
-            None => Checkpoint::list(&self.path)?.digest(self.digest_cache.as_deref(), SystemTime::now(), progress)?,
-        };
-        Ok(match engine_path.filter(|path| !self.is_same_model(path)) {
-            Some(path) => format!("{local} {path}"),
-            None => local,
-        })
+    ) -> Result<Self, LoadError> {
+        Ok(Self { loaded: commit_or_digest(path, options, progress)?, path: path.to_owned(), options: options.clone() })
     }
 
-    fn hub_commit(&self) -> Option<String> {
-        Some(format!("{}@{}", hub::repo_of(&self.path)?, self.path.file_name()?.to_str()?))
+    /// Computes [`crate::ModelCard::checkpoint`] for an engine that reports `engine_path`. May block.
+    ///
+    /// Fails if the files changed since [`Self::load`]. The engine could then hold either set of weights, and the
+    /// worker's tokenizer and template may be stale.
+    pub(super) fn identify(&self, engine_path: Option<&str>) -> Result<String, LoadError> {
+        if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded {
+            let reason = "the model files changed; restart both the engine and this worker".to_owned();
+            return Err(LoadError::Malformed { path: self.path.clone(), reason });
+        }
+        let other = engine_path.filter(|path| !self.is_same_model(path)).map(Path::new);
+        let weights = other.unwrap_or(&self.path);
+        let is_identifiable =
+            hub_commit(weights).is_some() || Checkpoint::list(weights).is_ok_and(|files| files.has_weights());
+        if !is_identifiable && self.options.revision.is_none() {
+            tracing::warn!(
+                path = %weights.display(),
+                "cannot read the engine's weights, so changes to them go undetected; set --label revision=NAME"
+            );
+        }
+        let engine_checkpoint = match other {
+            Some(path) if is_identifiable => commit_or_digest(path, &self.options, &mut |_| {})?,
+            Some(path) => path.display().to_string(),
+            None => self.loaded.clone(),
+        };
+        Ok(if engine_checkpoint == self.loaded {
+            engine_checkpoint
+        } else {
+            format!("{} {engine_checkpoint}", self.loaded)
+        })
     }
 
     fn is_same_model(&self, engine_path: &str) -> bool {
@@ -53,29 +72,48 @@ impl CheckpointSource {
     }
 }
 
+fn commit_or_digest(
+    path: &Path,
+    options: &IdentityOptions,
+    progress: &mut dyn FnMut(f32),
+) -> Result<String, LoadError> {
+    match hub_commit(path) {
+        // Weights in the hub cache are ignored: they are present only if the engine shares that cache.
+        Some(commit) => Ok(commit),
+        None => Checkpoint::list(path)?.digest(options.digest_cache.as_deref(), SystemTime::now(), progress),
+    }
+}
+
+fn hub_commit(path: &Path) -> Option<String> {
+    Some(format!("{}@{}", hub::repo_of(path)?, path.file_name()?.to_str()?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const SNAPSHOT: &str = "cache/models--org--name/snapshots/abc";
+
     fn identify(path: &Path, engine_path: Option<&str>) -> String {
-        CheckpointSource { path: path.to_owned(), digest_cache: None }.identify(engine_path, &mut |_| {}).unwrap()
+        CheckpointSource::load(path, &IdentityOptions::default(), &mut |_| {}).unwrap().identify(engine_path).unwrap()
     }
 
     #[test]
     fn hub_model_is_identified_by_commit_and_by_what_the_engine_loaded() {
-        let snapshot = Path::new("cache/models--org--name/snapshots/abc");
-        assert_eq!(identify(snapshot, Some("org/name")), "org/name@abc");
-        assert_eq!(identify(snapshot, Some("org/name-AWQ")), "org/name@abc org/name-AWQ");
+        assert_eq!(identify(Path::new(SNAPSHOT), Some("org/name")), "org/name@abc");
+        assert_eq!(identify(Path::new(SNAPSHOT), Some("org/name-AWQ")), "org/name@abc org/name-AWQ");
     }
 
     #[test]
-    fn local_model_is_identified_by_content_wherever_it_is() {
-        let [first, copy, retrained] = ["a", "a", "b"].map(|weights| {
-            let directory = tempfile::tempdir().unwrap();
-            std::fs::write(directory.path().join("model.safetensors"), weights).unwrap();
-            identify(directory.path(), directory.path().to_str())
-        });
-        assert_eq!(first, copy);
-        assert_ne!(first, retrained);
+    fn local_weights_are_identified_by_content_even_if_the_tokenizer_is_from_the_hub() {
+        for tokenizer in [None, Some(Path::new(SNAPSHOT))] {
+            let [first, copy, retrained] = ["a", "a", "b"].map(|weights| {
+                let directory = tempfile::tempdir().unwrap();
+                std::fs::write(directory.path().join("model.safetensors"), weights).unwrap();
+                identify(tokenizer.unwrap_or(directory.path()), directory.path().to_str())
+            });
+            assert_eq!(first, copy);
+            assert_ne!(first, retrained);
+        }
     }
 }

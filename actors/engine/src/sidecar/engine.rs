@@ -6,7 +6,10 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -15,12 +18,10 @@ use starling_kv::{events::KvEvent, hash::block_hashes, tier::TierInventory};
 use tokio::sync::{Notify, oneshot};
 
 use super::{
-    BLOCK_TOKENS, Dialect, ServerOptions,
-    checkpoint::CheckpointSource,
+    BLOCK_TOKENS, Dialect, SidecarModel,
     dialect::{self, Chunk, Setting},
     flight::Flight,
     gauges::ServerLoad,
-    http::Server,
     inventory::Inventory,
     io::{Facts, Io, Launch, News, Shared},
     watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction},
@@ -62,8 +63,8 @@ pub(super) struct SidecarEngine {
     totals: EngineLoad,
     /// When a first token last came.
     first: Option<Instant>,
-    /// Whether the server's cache may hold a salted prompt.
-    has_salted_prompts: bool,
+    /// See [`SidecarModel::has_salted_prompts`].
+    has_salted_prompts: Arc<AtomicBool>,
     watchdog: ServerWatchdog,
     /// Cancels the latest probe request when dropped.
     probe: Option<oneshot::Sender<()>>,
@@ -71,26 +72,21 @@ pub(super) struct SidecarEngine {
 
 impl SidecarEngine {
     /// Starts the thread of its sockets, which looks for the server at once.
-    pub(super) fn start(
-        capabilities: Capabilities,
-        server: Arc<Server>,
-        words: Arc<Words>,
-        options: &ServerOptions,
-        checkpoint: CheckpointSource,
-    ) -> Self {
+    pub(super) fn start(capabilities: Capabilities, model: &SidecarModel) -> Self {
+        let SidecarModel { server, words, options, source, .. } = model;
         let card = &capabilities.card;
         let shared = Shared {
             dialect: options.dialect,
-            server,
+            server: server.clone(),
             words: words.clone(),
             naming: (card.hash_seed, BLOCK_TOKENS as usize),
             options: options.clone(),
-            checkpoint,
+            checkpoint: source.clone(),
             doubt: Notify::new(),
         };
         Self {
             dialect: options.dialect,
-            words,
+            words: words.clone(),
             io: Io::start(shared).map_err(|error| format!("the thread for its sockets did not start: {error}")),
             away: Some(format!("{} has not been asked yet", options.url)),
             facts: Facts::default(),
@@ -103,7 +99,7 @@ impl SidecarEngine {
             faults: HashMap::new(),
             totals: EngineLoad::default(),
             first: None,
-            has_salted_prompts: false,
+            has_salted_prompts: model.has_salted_prompts.clone(),
             watchdog: ServerWatchdog::new(options.stall),
             probe: None,
             capabilities,
@@ -195,7 +191,7 @@ impl SidecarEngine {
             model: self.facts.model.as_deref(),
             words: &self.words,
             seed,
-            has_salted_prompts: self.has_salted_prompts,
+            has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
         };
         let Ok(call) = dialect::write(self.dialect, &request, &setting) else { return };
         let Ok(io) = &self.io else { return };
@@ -299,12 +295,15 @@ impl SidecarEngine {
             let room = self.context().saturating_sub(request.prompt.len());
             request.stop.tokens_max = request.stop.tokens_max.min(u32::try_from(room).unwrap_or(u32::MAX)).max(1);
             let (seed, id) = (self.capabilities.card.hash_seed, request.id);
-            self.has_salted_prompts |= request.hash_seed != seed;
+            let is_first_salted = request.hash_seed != seed && !self.has_salted_prompts.swap(true, Ordering::Relaxed);
+            if is_first_salted && self.dialect == Dialect::LlamaCpp {
+                tracing::warn!("prefix caching disabled: llama.cpp cannot isolate tenants (see cache-group=public)");
+            }
             let setting = Setting {
                 model: self.facts.model.as_deref(),
                 words: &self.words,
                 seed,
-                has_salted_prompts: self.has_salted_prompts,
+                has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
             };
             let call = match dialect::write(self.dialect, &request, &setting) {
                 Ok(call) => call,

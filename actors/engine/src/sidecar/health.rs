@@ -41,6 +41,7 @@ enum Ill {
 /// Looks after it until the runtime ends.
 pub(super) async fn watch(shared: Arc<Shared>, outlet: Outlet) {
     let (mut up, mut failures, mut away_for) = (false, 0, 0u32);
+    let mut last_reason = String::new();
     loop {
         let looked = match look(&shared).await {
             Ok(()) if !up => introduce(&shared).await.map(Some).map_err(Ill::Away),
@@ -64,7 +65,8 @@ pub(super) async fn watch(shared: Arc<Shared>, outlet: Outlet) {
             }
             Err(Ill::Doubtful(_)) if up && failures + 1 < FAILURES_MAX => failures += 1,
             Err(Ill::Away(why) | Ill::Doubtful(why)) => {
-                if std::mem::take(&mut up) || away_for.is_multiple_of(SAY_EVERY) {
+                let is_new_reason = std::mem::replace(&mut last_reason, why.clone()) != why;
+                if std::mem::take(&mut up) || is_new_reason || away_for.is_multiple_of(SAY_EVERY) {
                     tracing::warn!(engine = %shared.dialect, url = %shared.server.place(), why, "the engine is away");
                 }
                 gauge.set(0.0);
@@ -95,7 +97,7 @@ async fn look(shared: &Shared) -> Result<(), Ill> {
 async fn introduce(shared: &Shared) -> Result<Facts, String> {
     let facts = match shared.dialect {
         Dialect::Vllm | Dialect::OpenAi => {
-            let models = ask(shared, "/v1/models").await.ok_or("/v1/models cannot be read; is the key right?")?;
+            let models = get_metadata(shared, "/v1/models").await?;
             let list = models["data"].as_array().map(Vec::as_slice).unwrap_or_default();
             // Adapters are listed behind the model whose children they are.
             let own = list.iter().find(|model| model["parent"].is_null()).ok_or("/v1/models lists no model")?;
@@ -106,7 +108,7 @@ async fn introduce(shared: &Shared) -> Result<Facts, String> {
             }
         }
         Dialect::LlamaCpp => {
-            let props = ask(shared, "/props").await.unwrap_or_default();
+            let props = get_metadata(shared, "/props").await?;
             Facts {
                 model: None,
                 context: number(&props["default_generation_settings"]["n_ctx"]),
@@ -114,8 +116,8 @@ async fn introduce(shared: &Shared) -> Result<Facts, String> {
             }
         }
         Dialect::Sglang => {
-            let info = ask(shared, "/get_model_info").await.unwrap_or_default();
-            let models = ask(shared, "/v1/models").await.unwrap_or_default();
+            let info = get_metadata(shared, "/get_model_info").await?;
+            let models = get_metadata(shared, "/v1/models").await?;
             let checkpoint = identify_checkpoint(shared, &info["model_path"]).await?;
             Facts { model: None, context: number(&models["data"][0]["max_model_len"]), checkpoint }
         }
@@ -131,14 +133,20 @@ async fn introduce(shared: &Shared) -> Result<Facts, String> {
 async fn identify_checkpoint(shared: &Shared, engine_path: &Value) -> Result<String, String> {
     let source = shared.checkpoint.clone();
     let engine_path = engine_path.as_str().map(str::to_owned);
-    let hashing = tokio::task::spawn_blocking(move || source.identify(engine_path.as_deref(), &mut |_| {}));
+    let hashing = tokio::task::spawn_blocking(move || source.identify(engine_path.as_deref()));
     let result = hashing.await.map_err(|error| error.to_string())?;
-    result.map_err(|error| format!("failed to identify the weights of --model: {error}"))
+    result.map_err(|error| error.to_string())
 }
 
-async fn ask(shared: &Shared, path: &str) -> Option<Value> {
-    let (status, body) = shared.server.get(path, WITHIN).await.ok()?;
-    if status == 200 { serde_json::from_slice(&body).ok() } else { None }
+/// Returns null if the server has no such endpoint. Other failures are errors, since missing metadata would change the
+/// model version.
+async fn get_metadata(shared: &Shared, path: &str) -> Result<Value, String> {
+    match shared.server.get(path, WITHIN).await.map_err(|error| format!("{path}: {error}"))? {
+        (200, body) => serde_json::from_slice(&body).map_err(|error| format!("{path} returned invalid JSON: {error}")),
+        (404 | 405 | 501, _) => Ok(Value::Null),
+        (status @ (401 | 403), _) => Err(format!("{path} returned status {status}; check --engine-key-file")),
+        (status, _) => Err(format!("{path} returned status {status}")),
+    }
 }
 
 /// How the server cuts the probe; `None` of one that does not say.

@@ -26,7 +26,12 @@ mod watchdog;
 mod words;
 mod zmtp;
 
-use std::{fmt, path::PathBuf, str::FromStr, sync::Arc};
+use std::{
+    fmt,
+    path::PathBuf,
+    str::FromStr,
+    sync::{Arc, atomic::AtomicBool},
+};
 
 use self::{checkpoint::CheckpointSource, engine::SidecarEngine, http::Server, words::Words};
 use crate::{
@@ -135,6 +140,8 @@ pub struct SidecarModel {
     words: Arc<Words>,
     options: ServerOptions,
     source: CheckpointSource,
+    /// Whether the server's cache may hold a salted prompt. Kept here to survive restarts of the worker actor.
+    has_salted_prompts: Arc<AtomicBool>,
 }
 
 impl fmt::Debug for SidecarModel {
@@ -169,19 +176,14 @@ impl SidecarModel {
         }
         let key = server.key_file.as_deref().map(http::read_key).transpose().map_err(LoadError::Options)?;
         let bundle_digest = voice.bundle.digest();
-        let source = CheckpointSource { path: path.clone(), digest_cache: options.identity.digest_cache.clone() };
-        let checkpoint = source.identify(None, &mut |share| progress(Progress { stage: "hashing", share }))?;
-        if options.identity.revision.is_none() && !source.identifies_weights()? {
-            tracing::warn!(
-                path = %path.display(),
-                "--model has no weight files, so weight changes cannot be detected; set --label revision=NAME"
-            );
-        }
-        // The checkpoint can change at run time, so it is part of the model version but not of the fixed seed. This
-        // is safe because an external engine's block hashes are only routing hints: KV is never transferred.
+        let mut on_hashed = |share| progress(Progress { stage: "hashing", share });
+        let source = CheckpointSource::load(path, &options.identity, &mut on_hashed)?;
+        let checkpoint = source.loaded.clone();
+        // What the engine reports later changes the model version but not this seed. That is safe because an external
+        // engine's block hashes are only routing hints: its KV is never transferred.
         let identity = KvIdentity {
             model: &id,
-            checkpoint: "",
+            checkpoint: &checkpoint,
             numerics: server.dialect.label(),
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
@@ -211,6 +213,7 @@ impl SidecarModel {
             words: Arc::new(words),
             options: server.clone(),
             source,
+            has_salted_prompts: Arc::default(),
         })
     }
 }
@@ -227,12 +230,6 @@ impl LoadedModel for SidecarModel {
     fn engine(&self) -> Box<dyn Engine> {
         // No layout: its blocks are not for anybody else.
         let capabilities = Capabilities { card: self.card.clone(), layout_digest: 0, limits: self.limits.clone() };
-        Box::new(SidecarEngine::start(
-            capabilities,
-            self.server.clone(),
-            self.words.clone(),
-            &self.options,
-            self.source.clone(),
-        ))
+        Box::new(SidecarEngine::start(capabilities, self))
     }
 }

@@ -20,6 +20,9 @@ pub(super) const PROBE_ID: SequenceId = SequenceId(u64::MAX);
 const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(300);
 const NEXT_TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Tokens of other prompts that a server may prefill in the same steps as the longest one.
+const CO_SCHEDULED_TOKENS: u64 = 2_048;
+
 /// What the engine must do after a check.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum WatchdogAction {
@@ -38,11 +41,22 @@ pub(super) struct ServerWatchdog {
     timer: StallTimer,
     last_check: Option<Instant>,
     stalled: bool,
+    /// What remains of the last prefill allowance. A server may keep computing a prompt after its cancellation.
+    residual_allowance: Duration,
+    /// Doubles with every probe, so that a server which is slow to start can finish one.
+    probe_timeout: Duration,
 }
 
 impl ServerWatchdog {
     pub(super) fn new(config: StallConfig) -> Self {
-        Self { config, timer: StallTimer::default(), last_check: None, stalled: false }
+        Self {
+            config,
+            timer: StallTimer::default(),
+            last_check: None,
+            stalled: false,
+            residual_allowance: Duration::ZERO,
+            probe_timeout: config.timeout,
+        }
     }
 
     /// Returns the reason if the server is stalled.
@@ -65,6 +79,7 @@ impl ServerWatchdog {
             return false;
         }
         self.timer.reset();
+        self.residual_allowance = Duration::ZERO;
         id == PROBE_ID && chunk.end.is_some() && std::mem::take(&mut self.stalled)
     }
 
@@ -78,24 +93,32 @@ impl ServerWatchdog {
             return None;
         }
         self.last_check = Some(now);
+        self.residual_allowance = self.residual_allowance.saturating_sub(CHECK_INTERVAL);
         let flights: Vec<_> = flights.collect();
         if flights.is_empty() && !self.stalled {
             self.timer.reset();
             return None;
         }
-        let prefilling = flights.iter().filter(|flight| flight.last.is_none());
-        let allowance =
-            self.config.prefill_allowance(prefilling.map(|flight| flight.request.prompt.len() as u64).sum());
-        self.timer.tick(allowance);
-        if self.timer.exceeds(self.config.timeout) {
+        let pending =
+            flights.iter().filter(|flight| flight.last.is_none()).map(|flight| flight.request.prompt.len() as u64);
+        let backlog = pending.clone().sum::<u64>();
+        // The server shows progress once any prompt is done, while a single request may wait behind all of them.
+        let until_progress = backlog.min(pending.max().unwrap_or(0) + CO_SCHEDULED_TOKENS);
+        self.residual_allowance = self.residual_allowance.max(self.config.prefill_allowance(until_progress));
+        self.timer.tick(self.residual_allowance);
+        let timeout = if self.stalled { self.probe_timeout } else { self.config.timeout };
+        if self.timer.exceeds(timeout) {
             self.timer.reset();
+            self.residual_allowance = Duration::ZERO;
             let was_stalled = std::mem::replace(&mut self.stalled, true);
+            self.probe_timeout =
+                if was_stalled { (2 * timeout).min(FIRST_TOKEN_TIMEOUT).max(timeout) } else { timeout };
             return Some(if was_stalled { WatchdogAction::Probe } else { WatchdogAction::FailAll });
         }
         let mut expired = Vec::new();
         for flight in flights {
             let timeout = if flight.last.is_none() { FIRST_TOKEN_TIMEOUT } else { NEXT_TOKEN_TIMEOUT };
-            flight.stall_timer.tick(allowance);
+            flight.stall_timer.tick(self.config.prefill_allowance(backlog));
             if flight.stall_timer.exceeds(timeout.max(self.config.timeout)) {
                 expired.push(flight.request.id);
             }
@@ -125,6 +148,36 @@ mod tests {
     #[test]
     fn long_prefill_is_not_a_stall() {
         assert_eq!(first_action(20_000, CHECK_INTERVAL, false), Some((WatchdogAction::FailAll, 420 * 4)));
+    }
+
+    /// Checks until the next action and returns it with the seconds that passed.
+    fn next_action(watchdog: &mut ServerWatchdog, prompts: &[usize]) -> (WatchdogAction, u32) {
+        let start = watchdog.last_check.unwrap_or_else(Instant::now);
+        let mut flights: Vec<_> = prompts.iter().map(|len| Flight::new(request(1, &vec![1; *len]), 0, start)).collect();
+        let check = |checks| Some((watchdog.check(start + CHECK_INTERVAL * checks, flights.iter_mut())?, checks / 4));
+        (1..10_000).find_map(check).expect("an action")
+    }
+
+    #[test]
+    fn backlog_of_prompts_does_not_delay_detection() {
+        let mut watchdog = ServerWatchdog::new(StallConfig::default());
+        assert_eq!(next_action(&mut watchdog, &[1_000; 50]), (WatchdogAction::FailAll, 81));
+    }
+
+    #[test]
+    fn probe_timeout_backs_off() {
+        let mut watchdog = ServerWatchdog::new(StallConfig::default());
+        next_action(&mut watchdog, &[1]);
+        assert_eq!([(); 6].map(|()| next_action(&mut watchdog, &[]).1), [20, 40, 80, 160, 300, 300]);
+    }
+
+    #[test]
+    fn cancelled_prefill_is_not_a_stall() {
+        let mut watchdog = ServerWatchdog::new(StallConfig::default());
+        let now = Instant::now();
+        watchdog.check(now, std::iter::once(&mut Flight::new(request(1, &[1; 2_000]), 0, now)));
+        watchdog.check(now + CHECK_INTERVAL, std::iter::empty());
+        assert_eq!(next_action(&mut watchdog, &[1]), (WatchdogAction::FailAll, 59));
     }
 
     #[test]
