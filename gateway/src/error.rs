@@ -110,8 +110,8 @@ pub(crate) enum Fault {
     /// No token arrived within the stream idle timeout.
     #[error("no token was generated for {0:?}; retry, or raise --stream-idle-timeout-secs")]
     StreamIdle(Duration),
-    /// The client stopped reading while the gateway's stream buffer was full.
-    #[error("the client stopped reading and the stream buffer is full; read faster, or raise --stream-buffer-size")]
+    /// The client fell behind while the gateway's stream buffer was full.
+    #[error("the client fell behind and the stream buffer is full; read faster, or raise --stream-buffer-size")]
     SlowReader,
 }
 
