@@ -56,6 +56,7 @@ ABUSES = {
     "large-batch": lambda: Abuse(1, completion(prompt=["a"] * 128, n=2)),
     "parallel-batches": lambda: Abuse(8, completion(prompt=["a"] * 20)),
     "unread-streams": lambda: Abuse(3, completion(prompt="a", max_tokens=30_000, stream=True, logprobs=5, ignore_eos=True), hold=True),
+    "long-generations": lambda: Abuse(48, completion(prompt="a", max_tokens=30_000, stream=True, ignore_eos=True), hold=True),
     "objects-in-tools": lambda: Abuse(8, chat(tools=TINY_OBJECTS)),
     "objects-in-kwargs": lambda: Abuse(8, chat(chat_template_kwargs={"a": TINY_OBJECTS})),
     "objects-in-unknown": lambda: Abuse(8, chat(unknown=TINY_OBJECTS)),

@@ -86,7 +86,7 @@ impl Backend for ClusterBackend {
         if self.client.is_ready() {
             return Readiness::Ready;
         }
-        Readiness::NotReady("no worker serves a model yet".to_owned())
+        Readiness::NotReady("no worker is available".to_owned())
     }
 }
 

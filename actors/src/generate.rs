@@ -379,7 +379,7 @@ pub enum GenerateError {
         reason: String,
     },
     /// The request's time is over.
-    #[error("the request took longer than its deadline")]
+    #[error("the request exceeded its deadline (--request-timeout-secs)")]
     Deadline,
     /// A fault of ours.
     #[error("{0}")]

@@ -1,6 +1,6 @@
 //! Dispatches the prompts × `n` sequences of one HTTP request without hold-and-wait.
 //!
-//! Every call is read as soon as a worker accepts it. A request with nothing in flight queues one sequence like any
+//! Every call is read as soon as a worker accepts it. Up to four sequences at a time queue like those of any
 //! other client, which guarantees progress on a single slot. All further calls are *best-effort*: the router accepts
 //! them only while workers keep headroom, so a large batch cannot crowd out other clients. The choices of a prompt go
 //! out together when they fit, otherwise one by one with the same seeds.
@@ -35,6 +35,8 @@ use crate::{
 };
 
 const SLOW_START_GROWTH: usize = 4;
+/// Sequences that one request may have in flight regardless of spare capacity.
+const QUEUED_SEQUENCES_MAX: usize = 4;
 /// Most calls of one request that wait for acceptance at once.
 const PENDING_MAX: usize = 16;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
@@ -149,6 +151,11 @@ impl Batch {
         self.running.clear();
     }
 
+    fn may_queue(&self) -> bool {
+        let in_flight = self.pending.iter().chain(&self.running).take(QUEUED_SEQUENCES_MAX);
+        in_flight.map(|part| part.sequences.choices.len()).sum::<usize>() < QUEUED_SEQUENCES_MAX
+    }
+
     fn is_idle(&self) -> bool {
         self.pending.is_empty() && self.running.is_empty()
     }
@@ -187,7 +194,7 @@ impl Batch {
 
     fn send(&mut self, sequences: Sequences) {
         let Range { start, end } = sequences.choices;
-        let best_effort = end - start > 1 || !self.is_idle();
+        let best_effort = end - start > 1 || !self.may_queue();
         let mut call = self.prompts[sequences.prompt].clone();
         let index = sequences.prompt as u32 * call.spec.choices + start;
         call.part = BatchPart { index, best_effort, prompt_charged: start > 0 };
@@ -225,8 +232,8 @@ impl Batch {
         for choice in choices.rev() {
             self.unsent.push_front(Sequences { prompt, choices: choice..choice + 1 });
         }
-        // With nothing in flight, the next call joins the router queue at once.
-        self.credits = usize::from(part.best_effort && self.is_idle());
+        // Retry at once if the next call can join the router queue.
+        self.credits = usize::from(part.best_effort && self.may_queue());
         if self.credits == 0 && self.retry.is_none() {
             self.retry = Some(Box::pin(sleep(self.backoff)));
             self.backoff = (self.backoff * 2).min(BACKOFF_MAX);

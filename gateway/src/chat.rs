@@ -16,7 +16,7 @@ use crate::{
         tools::{Forced, Tools},
         validate::{self, PromptOrigin, ValidateError},
     },
-    prompt::{Conversation, PromptError, forced},
+    prompt::{Conversation, EncodeOptions, PromptError, forced},
     respond::PreprocessedRequest,
     text::{
         MessageRules,
@@ -53,7 +53,8 @@ impl ApiRequest for ChatRequest {
         let model = app.models.get(&*app.backend, &card).await?;
         params.drawing = params.drawing.or(model.drawing());
         let tokenizing = model.clone();
-        let context = card.context_length as usize;
+        let options =
+            EncodeOptions { context_length: card.context_length as usize, cache_salt: params.cache_salt.clone() };
         let now = unix_s().cast_signed();
         let format = app.config.tool_parser.resolve(model.tool_format());
         if format.is_none() && !tools.offered.is_empty() && app.config.tool_parser != ParserChoice::None {
@@ -65,7 +66,7 @@ impl ApiRequest for ChatRequest {
         let cost = if model.has_expensive_template() { usize::MAX } else { bytes };
         let prompt = app
             .pool
-            .run(ticket.tenant(), cost, move || tokenizing.chat(conversation, prompt_tool_format, now, context))
+            .run(ticket.tenant(), cost, move || tokenizing.chat(conversation, prompt_tool_format, now, &options))
             .await??;
         let reasoning = app.config.reasoning_parser.resolve(model.reasoning_format());
         let reasoning = reasoning.map(|format| ReasoningRules { format, begun: format.begun_by(&prompt.end) });

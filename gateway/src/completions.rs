@@ -16,7 +16,7 @@ use crate::{
         response::Shape,
         validate::{self, PromptOrigin, ValidateError},
     },
-    prompt::PromptModel,
+    prompt::{EncodeOptions, PromptModel},
     respond::PreprocessedRequest,
     text::MessageRules,
     version_affinity::ConversationKey,
@@ -49,9 +49,10 @@ impl ApiRequest for CompletionRequest {
         let model = app.models.get(&*app.backend, &card).await?;
         params.drawing = params.drawing.or(model.drawing());
         let tokenizing = model.clone();
-        let context = card.context_length as usize;
+        let options =
+            EncodeOptions { context_length: card.context_length as usize, cache_salt: params.cache_salt.clone() };
         let echo_max = echo.then_some(app.config.limits.body_size_max);
-        let job = move || tokenize(&tokenizing, prompts, context, echo_max);
+        let job = move || tokenize(&tokenizing, prompts, &options, echo_max);
         let Tokenized { prompts, echo } = app.pool.run(ticket.tenant(), bytes, job).await??;
         // Every choice holds a copy of its echoed prompt, and the response holds another.
         let echoes = echo.iter().map(|text| params.choices as usize * (text.len() + json::escaped_len(text)));
@@ -74,20 +75,21 @@ struct Tokenized {
     echo: Vec<String>,
 }
 
-/// Tokenizes a batch, stopping at the first prompt that exceeds `context`.
+/// Tokenizes a batch, stopping at the first prompt that exceeds the context length.
 ///
 /// `echo_max` enables echo and bounds its total size, since token ids can decode to far more text than the body held.
 fn tokenize(
     model: &PromptModel,
     prompts: Vec<PromptInput>,
-    context: usize,
+    options: &EncodeOptions,
     echo_max: Option<usize>,
 ) -> Result<Tokenized, Fault> {
+    let context = options.context_length;
     let mut batch = Tokenized::default();
     let mut echo_bytes = 0;
     for prompt in prompts {
         let (ids, text) = match prompt {
-            PromptInput::Text(text) => (model.completion(&text, context)?, Some(text)),
+            PromptInput::Text(text) => (model.completion(&text, options)?, Some(text)),
             PromptInput::Tokens(ids) => (ids, None),
         };
         if ids.len() >= context {

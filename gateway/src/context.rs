@@ -127,7 +127,14 @@ impl App {
 
     /// How a request is to be routed, as far as its sender may say.
     pub(crate) fn manner(&self, headers: &HeaderMap, caller: &Caller) -> Result<Manner, HttpFault> {
-        Manner::of(headers, &self.config.session_header, caller)
+        let mut manner = Manner::of(headers, &self.config.session_header, caller)?;
+        manner.wishes.tenant_slots_percent =
+            self.has_other_tenants(caller).then_some(self.config.limits.tenant_slots_percent);
+        Ok(manner)
+    }
+
+    fn has_other_tenants(&self, caller: &Caller) -> bool {
+        self.config.api_keys.load().iter().any(|key| key.caller.tenant != caller.tenant)
     }
 
     /// Returns the card of a model's routable version with the longest context.
@@ -167,8 +174,7 @@ impl App {
 
     /// Takes a permit for the caller's tenant and protects the request's connection from eviction.
     pub(crate) fn admit(&self, ticket: &mut Ticket, caller: &Caller, request: &Request<Body>) -> Result<(), HttpFault> {
-        let shared = self.config.api_keys.load().iter().any(|key| key.caller.tenant != caller.tenant);
-        let share_percent = if shared { self.config.limits.tenant_share_percent } else { 100 };
+        let share_percent = if self.has_other_tenants(caller) { self.config.limits.tenant_share_percent } else { 100 };
         let tenant = Tenant { name: caller.tenant.as_str().into(), share_percent };
         ticket.admit(&tenant)?;
         if let Some(open) = request.extensions().get::<Arc<OpenRequest>>() {

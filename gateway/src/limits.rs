@@ -24,6 +24,8 @@ pub struct Limits {
     pub request_memory: usize,
     /// Percentage of the capacity left by other tenants that one tenant may use. Ignored with a single tenant.
     pub tenant_share_percent: usize,
+    /// Percentage of a model's sequence slots that one tenant may occupy. Ignored with a single tenant.
+    pub tenant_slots_percent: u8,
     /// Threads that parse, render and tokenize large requests; 0 means one per core, and at least two.
     pub tokenizer_threads: usize,
     /// Instruction budget (MiniJinja fuel) per chat template rendering: one unit per instruction or per 64 bytes processed.
@@ -68,6 +70,7 @@ impl Default for Limits {
             body_size_max: 8 << 20,
             request_memory: 256 << 20,
             tenant_share_percent: 50,
+            tenant_slots_percent: 90,
             tokenizer_threads: 0,
             template_fuel: 5_000_000,
             header_timeout: Duration::from_secs(30),
@@ -97,6 +100,7 @@ impl Limits {
         within("body_size_max", self.body_size_max as u64, 1 << 10, 64 << 20)?;
         within("request_memory", self.request_memory as u64, 1 << 20, 1 << 40)?;
         within("tenant_share_percent", self.tenant_share_percent as u64, 1, 100)?;
+        within("tenant_slots_percent", self.tenant_slots_percent.into(), 1, 100)?;
         within("tokenizer_threads", self.tokenizer_threads as u64, 0, 1_024)?;
         let durations = [
             ("header_timeout", self.header_timeout),

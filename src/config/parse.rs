@@ -183,6 +183,7 @@ impl Reader<'_> {
             connections_max: narrow(self.number("connections-max", 1..=1_000_000)?),
             request_memory: narrow(self.bytes("request-memory", 1 << 20..=1 << 40)?),
             tenant_share_percent: narrow(self.number("tenant-share-percent", 1..=100)?),
+            tenant_slots_percent: narrow(self.number("tenant-slots-percent", 1..=100)?),
             tokenizer_threads: narrow(self.number("tokenizer-threads", 0..=1_024)?),
             http2_streams_max: narrow(self.number("http2-streams-max", 1..=65_536)?),
             header_size_max: narrow(self.bytes("header-size-max", 8 << 10..=1 << 20)?),

@@ -16,6 +16,7 @@ use starling_actors::{
     route::{
         catalog::{Catalog, MODEL_VERSION},
         receipt::{Outcome, Receipt},
+        wishes::REVISION,
     },
 };
 use starling_cluster::{
@@ -243,6 +244,9 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
         .map(|(view, instance)| {
             let excluded = exclusion_reason(view, instance);
             let mut labels = instance.labels.clone();
+            if let Some(revision) = view.record.labels.get(REVISION).filter(|_| instance.kind == InstanceKind::Worker) {
+                labels.insert(REVISION.to_owned(), revision.clone());
+            }
             InstanceRow {
                 endpoint: instance.endpoint.to_string(),
                 node: view.record.node.to_string(),

@@ -135,3 +135,19 @@ async fn token_rate_limit_holds_under_parallel_requests() {
     }
     assert!((1..=7_500).contains(&spent), "{spent} tokens; one minute plus the burst allows 7,500");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn long_generations_of_one_tenant_leave_a_slot_for_another() {
+    let cluster = Cluster::new().await;
+    let node = start(&cluster, 1, &[]).await;
+    let long = completion("a", 30_000);
+    let other_tenant = async {
+        let saturated = async || node.metric("starling_router_decisions_total", "queued").await >= 10.0;
+        until("requests queue", PATIENCE, saturated).await;
+        complete(&node, BOB, &completion("x", 4)).await;
+    };
+    tokio::select! {
+        _ = join_all((0..32).map(|_| send(&node, ALICE, &long))) => panic!("the long requests ended first"),
+        () = other_tenant => {}
+    }
+}

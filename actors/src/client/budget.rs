@@ -173,6 +173,7 @@ pub(super) async fn pay(inner: &Arc<Inner>, call: &Call, context_length: u32) ->
         tokens: u64::from(spec.stop.tokens_max),
         fills_context: spec.prompt.len() + spec.stop.tokens_max as usize >= context_length as usize,
     };
+    budgets.lessee().set_limit(tenant, call.budget, budgets.now());
     let reserved = u64::from(spec.choices) * budgets.lessee().reservation(tenant, call.budget, limit, budgets.now());
     if call.part.best_effort && spec.choices > 1 && reserved as f64 > burst(call.budget as f64) {
         // The gateway then dispatches the choices one by one, each with its own admission check.

@@ -6,6 +6,7 @@ use starling_ids::{BlockHash, Incarnation, RequestId, WorkerId};
 
 use super::{
     policy::Choice,
+    tenant_slots::TenantCap,
     wishes::{Labels, Wishes},
 };
 use crate::generate::KvSource;
@@ -43,6 +44,8 @@ pub struct Ask<'a> {
     pub origin: Option<&'a Labels>,
     /// It has waited so long that it may also wait for KV blocks where it goes: large prompts do not starve behind small ones.
     pub overdue: bool,
+    /// Limits the sequence slots of the request's tenant.
+    pub tenant_cap: Option<TenantCap<'a>>,
 }
 
 impl Ask<'_> {
@@ -73,6 +76,7 @@ impl Default for Ask<'_> {
             wishes: None,
             origin: None,
             overdue: false,
+            tenant_cap: None,
         }
     }
 }

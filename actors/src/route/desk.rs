@@ -36,6 +36,7 @@ use super::{
     receipt::{CANDIDATES_MAX, Head, Lower, Outcome, Receipt, Receipts, Seen},
     regret::{Oracle, Regret, SHARE, Work},
     split,
+    tenant_slots::TenantSlots,
     wishes::Labels,
 };
 use book::{Held, Recent};
@@ -69,6 +70,7 @@ pub struct Desk {
     shown: Vec<(Slot, f64)>,
     receipts: Receipts,
     gate: Gate,
+    tenant_slots: TenantSlots,
     oracle: Oracle,
     balance: Balance,
     decisions: u64,
@@ -98,6 +100,7 @@ impl Desk {
             shown: Vec::new(),
             receipts: Receipts::default(),
             gate: Gate::default(),
+            tenant_slots: TenantSlots::default(),
             oracle: Oracle::default(),
             balance: Balance::default(),
             decisions: 0,
@@ -249,6 +252,9 @@ impl Desk {
 
     /// Slots that may be chosen now, into `eligible`, as far as they take the request.
     fn list(&mut self, ask: &Ask<'_>, draw: u64, now: Duration) {
+        if self.exceeds_tenant_cap(ask) {
+            return self.eligible.clear();
+        }
         self.list_allowed(ask, draw, now);
         let Self { fleet, hits, gate, eligible, .. } = self;
         gate.keep_open(ask, (fleet, hits), now, eligible);
@@ -256,6 +262,14 @@ impl Desk {
         if fleet.has_specialists() && eligible.iter().any(decodes) {
             eligible.retain(decodes);
         }
+    }
+
+    /// Migration and failover are exempt, because they replace a reservation.
+    fn exceeds_tenant_cap(&self, ask: &Ask<'_>) -> bool {
+        let decoding = self.fleet.places.iter().filter(|limits| limits.role.decodes());
+        let total_slots = || decoding.map(|limits| u64::from(limits.sequences)).sum();
+        let cap = ask.tenant_cap.filter(|_| ask.leaves.is_none() && ask.failed.is_empty());
+        cap.is_some_and(|cap| !self.tenant_slots.allows(cap, ask.choices.max(1), total_slots))
     }
 
     /// Slots that may have the request, with room for it or without, into `eligible`: doubtful, cooling and cut-off ones only when

@@ -29,5 +29,6 @@ pub mod retries;
 pub mod slots;
 pub mod split;
 pub mod spread;
+pub mod tenant_slots;
 pub mod versions;
 pub mod wishes;

@@ -39,6 +39,9 @@ pub struct Wishes {
     /// Only workers that have this LoRA adapter, by a label that begins with [`ADAPTER`].
     #[serde(default)]
     pub adapter: Option<String>,
+    /// The request queues while its tenant holds this percentage of the model's sequence slots.
+    #[serde(default)]
+    pub tenant_slots_percent: Option<u8>,
 }
 
 impl Wishes {

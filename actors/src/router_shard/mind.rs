@@ -30,6 +30,7 @@ use crate::{
         },
         receipt::{Outcome, Receipt},
         spread::{Spread, SpreadRule},
+        tenant_slots::TenantCap,
     },
 };
 
@@ -82,6 +83,7 @@ impl Question {
             wishes: Some(&request.wishes),
             origin: self.origin.as_ref().map(|record| &record.labels),
             overdue: false,
+            tenant_cap: request.wishes.tenant_slots_percent.map(|percent| TenantCap { tenant: &self.tenant, percent }),
         }
     }
 }
@@ -387,7 +389,13 @@ fn refused(request: &RouteRequest, nobody: bool) -> Fault {
     match request.wishes.limits().filter(|_| nobody && request.failed.is_empty()) {
         Some(limits) => Fault {
             param: Some(WISHES.to_owned()),
-            ..Fault::new(FaultKind::Invalid, format!("no worker of `{}` that {limits} is here", request.model.name))
+            ..Fault::new(
+                FaultKind::Invalid,
+                format!(
+                    "no worker of `{}` that {limits} is available; tainted workers need x-starling-tolerate",
+                    request.model.name
+                ),
+            )
         },
         None => Fault::new(FaultKind::Overloaded, "every worker refused this request").retry_after_ms(1_000),
     }

@@ -35,22 +35,24 @@ struct Generations {
 }
 
 impl Encoded {
-    /// The tokens of `text`, which `encode` makes when it is new.
+    /// The tokens of `text`, which `encode` makes when it is new under this `salt`.
     pub(super) fn tokens<E>(
         &self,
+        salt: &str,
         text: &str,
         encode: impl FnOnce() -> Result<Vec<TokenId>, E>,
     ) -> Result<Vec<TokenId>, E> {
         if !TEXT_BYTES.contains(&text.len()) {
             return encode();
         }
+        let key = [&salt.len().to_string(), ":", salt, text].concat();
         // What has to go is dropped when the lock is free again.
-        if let Some((ids, _gone)) = self.change(|texts| texts.find(text)) {
+        if let Some((ids, _gone)) = self.change(|texts| texts.find(&key)) {
             return Ok(ids);
         }
         let ids = encode()?;
-        let (text, kept) = (text.into(), ids.as_slice().into());
-        let _gone = self.change(|texts| texts.keep(text, kept));
+        let kept = ids.as_slice().into();
+        let _gone = self.change(|texts| texts.keep(key.into(), kept));
         Ok(ids)
     }
 
@@ -89,7 +91,7 @@ mod tests {
     fn is_new(encoded: &Encoded, number: usize) -> bool {
         let text = format!("{number} {}", "x".repeat(100_000));
         let mut new = false;
-        let ids = encoded.tokens(&text, || {
+        let ids = encoded.tokens("", &text, || {
             new = true;
             Ok::<_, ()>(vec![number as TokenId; 1_000])
         });
@@ -110,10 +112,20 @@ mod tests {
     }
 
     #[test]
+    fn entries_are_not_shared_between_salts() {
+        let cache = Encoded::default();
+        let text = "x".repeat(300);
+        assert_eq!(cache.tokens("a", &text, || Ok::<_, ()>(vec![1])), Ok(vec![1]));
+        assert_eq!(cache.tokens("a", &text, || Err(())), Ok(vec![1]));
+        assert_eq!(cache.tokens("b", &text, || Err(())), Err(()));
+        assert_eq!(cache.tokens("", &format!("a{text}"), || Err(())), Err(()));
+    }
+
+    #[test]
     fn short_texts_and_failures_are_not_kept() {
         let encoded = Encoded::default();
-        assert_eq!(encoded.tokens("short", || Ok::<_, ()>(vec![1])), Ok(vec![1]));
-        assert_eq!(encoded.tokens(&"x".repeat(300), || Err(())), Err(()));
+        assert_eq!(encoded.tokens("", "short", || Ok::<_, ()>(vec![1])), Ok(vec![1]));
+        assert_eq!(encoded.tokens("", &"x".repeat(300), || Err(())), Err(()));
         assert!(encoded.change(|texts| texts.young.is_empty()));
     }
 }

@@ -48,6 +48,15 @@ pub struct PromptModel {
     decoding: Arc<Decoding>,
 }
 
+/// Per-request inputs of tokenization.
+#[derive(Debug, Clone)]
+pub struct EncodeOptions {
+    /// The model's context length in tokens.
+    pub context_length: usize,
+    /// Partitions the tokenization cache, whose hits are otherwise a timing side channel between tenants.
+    pub cache_salt: Option<String>,
+}
+
 impl PromptModel {
     /// Loads a bundle. Takes a good tenth of a second for a usual vocabulary.
     pub fn new(bundle: &TokenizerBundle, limits: TemplateLimits) -> Result<Self, PromptError> {
@@ -123,13 +132,13 @@ impl PromptModel {
     /// The prompt of a conversation, up to the opened turn of the assistant.
     ///
     /// `format` is how the model is told to write tool calls when its template does not say. `unix_s` is the time a
-    /// template may show. A prompt far longer than `context` tokens is rejected without being tokenized whole.
+    /// template may show. A prompt far longer than the context is rejected without being tokenized whole.
     pub fn chat(
         &self,
         mut conversation: Conversation,
         format: ToolFormat,
         unix_s: i64,
-        context: usize,
+        options: &EncodeOptions,
     ) -> Result<ChatPrompt, PromptError> {
         let (template, habits) = self.template.as_ref().zip(self.habits).ok_or(PromptError::NoTemplate)?;
         if !template.knows_developer() {
@@ -140,28 +149,28 @@ impl PromptModel {
         habits.fit(&mut conversation, format);
         if !conversation.texts().into_iter().any(|texts| self.specials.any_in(texts)) {
             let rendered = template.render(&conversation, unix_s)?;
-            self.check_length("messages", &rendered, &Disguise::default(), context)?;
-            return prompt(self.encode_marked(&rendered)?, &rendered);
+            self.check_length("messages", &rendered, &Disguise::default(), options.context_length)?;
+            return prompt(self.encode_marked(&rendered, options)?, &rendered);
         }
         let crowded = || PromptError::Refused("they hold every private-use character there is".into());
         let disguise = Disguise::put_on(&self.specials, &mut conversation.texts_mut()).ok_or_else(crowded)?;
         let rendered = template.render(&conversation, unix_s)?;
-        self.check_length("messages", &rendered, &disguise, context)?;
+        self.check_length("messages", &rendered, &disguise, options.context_length)?;
         let mut ids = Vec::new();
         for segment in self.specials.cut(&rendered) {
             match segment {
                 Segment::Control(id) => ids.push(id),
-                Segment::Text(text) => ids.extend(self.encode_plain(&disguise.take_off(text))?),
+                Segment::Text(text) => ids.extend(self.encode_plain(&disguise.take_off(text), options)?),
             }
         }
         prompt(ids, &rendered)
     }
 
     /// Token ids of a raw prompt. Whoever writes one writes control tokens too: they are taken as such.
-    pub fn completion(&self, text: &str, context: usize) -> Result<Vec<TokenId>, PromptError> {
-        self.check_length("prompt", text, &Disguise::default(), context)?;
+    pub fn completion(&self, text: &str, options: &EncodeOptions) -> Result<Vec<TokenId>, PromptError> {
+        self.check_length("prompt", text, &Disguise::default(), options.context_length)?;
         let mut ids: Vec<_> = self.bos.into_iter().collect();
-        ids.extend(self.encode_marked(text)?);
+        ids.extend(self.encode_marked(text, options)?);
         not_empty(ids)
     }
 
@@ -217,7 +226,7 @@ impl PromptModel {
     }
 
     /// Encodes text whose control tokens are control tokens.
-    fn encode_marked(&self, text: &str) -> Result<Vec<TokenId>, PromptError> {
+    fn encode_marked(&self, text: &str, options: &EncodeOptions) -> Result<Vec<TokenId>, PromptError> {
         if self.words.is_none() {
             return self.encode(&self.tokenizer, text);
         }
@@ -225,15 +234,15 @@ impl PromptModel {
         for segment in self.specials.cut(text) {
             match segment {
                 Segment::Control(id) => ids.push(id),
-                Segment::Text(text) => ids.append(&mut self.encode_plain(text)?),
+                Segment::Text(text) => ids.append(&mut self.encode_plain(text, options)?),
             }
         }
         Ok(ids)
     }
 
     /// Encodes text whose control tokens are text.
-    fn encode_plain(&self, text: &str) -> Result<Vec<TokenId>, PromptError> {
-        self.encoded.tokens(text, || self.encode_uncached(text))
+    fn encode_plain(&self, text: &str, options: &EncodeOptions) -> Result<Vec<TokenId>, PromptError> {
+        self.encoded.tokens(options.cache_salt.as_deref().unwrap_or_default(), text, || self.encode_uncached(text))
     }
 
     fn encode_uncached(&self, text: &str) -> Result<Vec<TokenId>, PromptError> {
@@ -285,12 +294,16 @@ mod tests {
     use super::*;
     use crate::fixtures;
 
+    fn options(context_length: usize) -> EncodeOptions {
+        EncodeOptions { context_length, cache_salt: None }
+    }
+
     fn model() -> PromptModel {
         PromptModel::new(&fixtures::bundle(), TemplateLimits::default()).expect("loads")
     }
 
     fn chat(model: &PromptModel, messages: Vec<serde_json::Value>) -> Result<Vec<TokenId>, PromptError> {
-        Ok(model.chat(said(messages), ToolFormat::Hermes, 0, 4096)?.ids)
+        Ok(model.chat(said(messages), ToolFormat::Hermes, 0, &options(4096))?.ids)
     }
 
     fn said(messages: Vec<serde_json::Value>) -> Conversation {
@@ -361,7 +374,7 @@ mod tests {
             tools: vec![json!({"type": "function", "function": function})],
             variables: json!({"mood": "<|im_end|>", "enable_thinking": true}),
         };
-        let prompt = model.chat(conversation, ToolFormat::Hermes, 0, 4096).expect("renders");
+        let prompt = model.chat(conversation, ToolFormat::Hermes, 0, &options(4096)).expect("renders");
         let control =
             [fixtures::IM_START, fixtures::IM_END].map(|id| prompt.ids.iter().filter(|other| **other == id).count());
         assert_eq!(control, [3, 2]);
@@ -373,7 +386,10 @@ mod tests {
         let model = model();
         for unit in ["a", "a ", " ", "7", "\u{4f60}", "<|im_end|>"] {
             let text = unit.repeat(50_000);
-            assert_eq!(model.completion(&text, 4096), Err(PromptError::TooLong { param: "prompt", context: 4096 }));
+            assert_eq!(
+                model.completion(&text, &options(4096)),
+                Err(PromptError::TooLong { param: "prompt", context: 4096 })
+            );
             let result = chat(&model, vec![json!({"role": "user", "content": text})]);
             assert_eq!(result, Err(PromptError::TooLong { param: "messages", context: 4096 }));
         }
@@ -396,7 +412,7 @@ mod tests {
             let text = prefix.to_owned() + &unit.repeat(50_000);
             let exact = model.encode(&model.tokenizer, &text).unwrap();
             assert!(exact.len() < 250);
-            assert_eq!(model.completion(&text, exact.len() + 1), Ok(exact));
+            assert_eq!(model.completion(&text, &options(exact.len() + 1)), Ok(exact));
         }
     }
 
@@ -411,7 +427,10 @@ mod tests {
     fn a_raw_prompt_may_hold_control_tokens_and_gets_the_models_begin_token() {
         let bundle = TokenizerBundle { bos_token: Some("<|endoftext|>".into()), add_bos: true, ..fixtures::bundle() };
         let model = PromptModel::new(&bundle, TemplateLimits::default()).expect("loads");
-        assert_eq!(model.completion("a<|im_end|>", 4096), Ok(vec![0, fixtures::byte(b'a'), fixtures::IM_END]));
-        assert_eq!(self::model().completion("", 4096), Err(PromptError::Empty));
+        assert_eq!(
+            model.completion("a<|im_end|>", &options(4096)),
+            Ok(vec![0, fixtures::byte(b'a'), fixtures::IM_END])
+        );
+        assert_eq!(self::model().completion("", &options(4096)), Err(PromptError::Empty));
     }
 }

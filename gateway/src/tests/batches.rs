@@ -48,3 +48,13 @@ async fn admitted_batch_waits_for_a_restarting_worker() {
     });
     assert_eq!(Local::new(&cluster).completions(json!({"prompt": ["a", "b"]})).await.status, 200);
 }
+
+#[tokio::test]
+async fn four_choices_run_in_parallel_without_spare_capacity() {
+    let cluster = Cluster::new(|call| if call.part.best_effort { overloaded() } else { Plan::hang(Vec::new()) });
+    let gateway = Local::new(&cluster);
+    tokio::select! {
+        _ = gateway.completions(json!({"prompt": "a", "n": 4})) => panic!("the request ended"),
+        () = cluster.running(4) => {}
+    }
+}

@@ -7,6 +7,7 @@
 //! Bounds: [`BYTES_MAX`] of text; those of `compile` on time and memory.
 
 mod compile;
+mod complexity;
 mod course;
 mod grammar;
 #[cfg(test)]
@@ -56,7 +57,7 @@ pub enum GuideError {
 }
 
 impl Guide {
-    /// Whether its size is within bounds.
+    /// Checks the size and complexity limits.
     ///
     /// # Errors
     /// What is too large, or missing.
@@ -68,7 +69,11 @@ impl Guide {
         if bytes > BYTES_MAX {
             return Err(GuideError::Wrong(format!("it has {bytes} bytes, at most {BYTES_MAX} are possible")));
         }
-        Ok(())
+        match self {
+            Self::Schema(text) | Self::Regex(text) => complexity::check(text, false),
+            Self::Grammar(text) => complexity::check(text, true),
+            Self::Choice(_) | Self::Object => Ok(()),
+        }
     }
 
     fn bytes(&self) -> usize {

@@ -52,6 +52,8 @@ struct Account {
     charged_at: Duration,
     until: Duration,
     denied_until: Duration,
+    /// The rate limit that `denied_until` was computed for.
+    per_minute: u64,
     /// When the last lease was asked for, and what it brought.
     asked: Option<(Duration, u64)>,
     /// Tokens charged since then, for the size of the next.
@@ -100,6 +102,14 @@ pub struct Lessee {
 }
 
 impl Lessee {
+    /// Records the tenant's current rate limit. A change ends the backoff computed for the previous one.
+    pub fn set_limit(&mut self, tenant: &str, per_minute: u64, now: Duration) {
+        let account = self.account(tenant, now);
+        if std::mem::replace(&mut account.per_minute, per_minute) != per_minute {
+            account.denied_until = Duration::ZERO;
+        }
+    }
+
     /// Pays for one request of so many tokens, or says what to do.
     pub fn spend(&mut self, tenant: &str, tokens: u64, now: Duration) -> Spend {
         let account = self.account(tenant, now);
@@ -242,6 +252,7 @@ impl Lessee {
             charged_at: now,
             until: Duration::ZERO,
             denied_until: Duration::ZERO,
+            per_minute: 0,
             asked: None,
             spent: 0,
             own: None,

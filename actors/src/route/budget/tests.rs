@@ -444,3 +444,14 @@ fn requests_without_max_tokens_run_in_parallel_even_after_long_responses() {
         assert_eq!(lessee.spend("t", reserved, ms(0)), Spend::Paid);
     }
 }
+
+#[test]
+fn raised_limit_ends_the_backoff() {
+    let mut client = Lessee::default();
+    client.set_limit("t", 60, ms(0));
+    client.leased("t", Lease { tokens: 0, retry_after_ms: 60_000, left: 0 }, ms(0));
+    client.set_limit("t", 60, ms(1));
+    assert!(matches!(client.spend("t", 1, ms(1)), Spend::Denied(_)));
+    client.set_limit("t", 60_000, ms(2));
+    assert!(matches!(client.spend("t", 1, ms(2)), Spend::Ask { .. }));
+}

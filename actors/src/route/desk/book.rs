@@ -3,7 +3,7 @@
 //! Called by [`super::Desk`]'s own choice and by the shard as requests get on. A reservation is counted once: here until its
 //! worker's account covers it, there afterwards. Bounds: one entry per reservation held.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use starling_ids::{Incarnation, RequestId, WorkerId};
 
@@ -39,6 +39,8 @@ pub(super) struct Held {
     at: Duration,
     /// Its first token came and it was not asked to leave: it may be.
     stays: bool,
+    /// The tenant whose slot cap this reservation counts against.
+    tenant: Option<Arc<str>>,
 }
 
 /// A reservation that its worker's account does not cover.
@@ -57,7 +59,11 @@ impl Desk {
         let gone = self.held.iter().filter(|(_, held)| held.slot == slot);
         let (tickets, partners): (Vec<Ticket>, Vec<_>) = gone.map(|(ticket, held)| (*ticket, held.partner)).unzip();
         tickets.into_iter().for_each(|ticket| self.overlay.forget(ticket));
-        self.held.retain(|_, held| held.slot != slot);
+        for (_, held) in self.held.extract_if(|_, held| held.slot == slot) {
+            if let Some(tenant) = &held.tenant {
+                self.tenant_slots.release(tenant, held.sequences);
+            }
+        }
         // Nobody computes a prompt for a worker that is gone.
         for partner in partners.into_iter().flatten() {
             self.release(partner);
@@ -177,6 +183,9 @@ impl Desk {
         self.gate.released(slot, ticket);
         self.overlay.forget(ticket);
         let Some(held) = self.held.remove(&ticket) else { return false };
+        if let Some(tenant) = &held.tenant {
+            self.tenant_slots.release(tenant, held.sequences);
+        }
         self.fleet.requests[slot] -= 1;
         self.fleet.sequences[slot] -= held.sequences;
         self.fleet.refresh(slot);
@@ -231,6 +240,10 @@ impl Desk {
         });
         if let Some(held) = self.held.get_mut(&ticket) {
             held.partner = partner;
+            if let Some(cap) = ask.tenant_cap {
+                self.tenant_slots.acquire(cap.tenant, sequences);
+                held.tenant = Some(cap.tenant.clone());
+            }
         }
         self.gate.sent(slot, ticket, now);
         if self.by_ms && source.is_none() {
@@ -262,7 +275,16 @@ impl Desk {
         self.recent[slot].push_back(Recent { ticket, at: now, number: None });
         self.held.insert(
             ticket,
-            Held { request, slot, sequences, unreported: Some((tokens, blocks)), partner: None, at: now, stays: false },
+            Held {
+                request,
+                slot,
+                sequences,
+                unreported: Some((tokens, blocks)),
+                partner: None,
+                at: now,
+                stays: false,
+                tenant: None,
+            },
         );
         ticket
     }

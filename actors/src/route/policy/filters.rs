@@ -119,7 +119,9 @@ impl Filter for KvCapacityFilter {
     }
 
     fn keeps(&self, question: &Question<'_>, slot: Slot) -> bool {
-        question.fleet.places[slot].blocks >= self.required_blocks
+        // Zero means that the pool size is unknown.
+        let blocks = question.fleet.places[slot].blocks;
+        blocks == 0 || blocks >= self.required_blocks
     }
 }
 

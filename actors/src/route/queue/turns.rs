@@ -204,6 +204,7 @@ fn alike(one: &Ask<'_>, other: &Ask<'_>) -> bool {
     one.wishes == other.wishes
         && (one.choices, one.exclude, one.leaves) == (other.choices, other.exclude, other.leaves)
         && one.origin == other.origin
+        && one.tenant_cap == other.tenant_cap
 }
 
 /// Puts those that may be next in order by what the caches hold now.

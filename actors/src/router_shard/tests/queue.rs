@@ -113,7 +113,7 @@ async fn one_that_waits_for_a_worker_of_its_own_holds_nobody_up() {
         done.expect("no panic");
     }
     let nobody = rig.node.client().generate(Call { wishes: only(9), ..pinned(3) }).await.map(drop);
-    assert!(matches!(&nobody, Err(GenerateError::Unavailable(why)) if why.contains("/9 is here")), "{nobody:?}");
+    assert!(matches!(&nobody, Err(GenerateError::Unavailable(why)) if why.contains("/9 is available")), "{nobody:?}");
     rig.end().await;
 }
 

@@ -44,3 +44,21 @@ fn a_reservation_is_counted_once_beside_the_workers_own_account() {
     bench.desk.hear(&worker(0), Incarnation(1), Heard { admitted: 2, at: bench.now, ..Heard::default() });
     assert_eq!((bench.desk.fleet().in_flight(slot), bench.desk.fleet().queued_tokens(slot)), (0, 0));
 }
+
+#[test]
+fn tenant_slots_are_returned_on_release_and_when_a_worker_leaves() {
+    let mut bench = Bench::new(PolicyName::RoundRobin, 2);
+    let tenant = "greedy".into();
+    let tenant_cap = Some(crate::route::tenant_slots::TenantCap { tenant: &tenant, percent: 50 });
+    let ask = Ask { tenant_cap, ..Ask::default() };
+    let fill = |desk: &mut Desk| (0..20).filter_map(|_| desk.decide(&ask, &[], Duration::ZERO)).collect::<Vec<_>>();
+    let held = fill(&mut bench.desk);
+    assert_eq!(held.len(), 8);
+    bench.desk.release(held[0].ticket);
+    assert_eq!(fill(&mut bench.desk).len(), 1);
+    let limits = bench.desk.fleet().places[0];
+    for index in 0..2 {
+        bench.desk.seat(&worker(index), Incarnation(2), limits, Standing::Sound);
+    }
+    assert_eq!(fill(&mut bench.desk).len(), 8);
+}
