@@ -81,6 +81,8 @@ pub(crate) struct Batch {
     admitted: bool,
     /// Calls that may be sent now.
     credits: usize,
+    /// [`QUEUED_SEQUENCES_MAX`], or a quarter of the model's sequence slots if that is less.
+    queue_limit: usize,
     backoff: Duration,
     unavailable_retries: u32,
     retry: Option<Pin<Box<Sleep>>>,
@@ -92,6 +94,7 @@ impl Batch {
         prompts: Vec<Call>,
         deadline: Option<Instant>,
         buffer: Option<BufferBudget>,
+        capacity: u32,
     ) -> Self {
         let unsent =
             prompts.iter().enumerate().map(|(prompt, call)| Sequences { prompt, choices: 0..call.spec.choices });
@@ -105,6 +108,7 @@ impl Batch {
             running: VecDeque::new(),
             admitted: false,
             credits: 1,
+            queue_limit: (capacity as usize / 4).clamp(1, QUEUED_SEQUENCES_MAX),
             backoff: BACKOFF_MIN,
             unavailable_retries: 0,
             retry: None,
@@ -152,8 +156,8 @@ impl Batch {
     }
 
     fn may_queue(&self) -> bool {
-        let in_flight = self.pending.iter().chain(&self.running).take(QUEUED_SEQUENCES_MAX);
-        in_flight.map(|part| part.sequences.choices.len()).sum::<usize>() < QUEUED_SEQUENCES_MAX
+        let in_flight = self.pending.iter().chain(&self.running).take(self.queue_limit);
+        in_flight.map(|part| part.sequences.choices.len()).sum::<usize>() < self.queue_limit
     }
 
     fn is_idle(&self) -> bool {

@@ -113,11 +113,14 @@ impl<R: ApiRequest> Dispatch<R> {
         let mut tried = Vec::new();
         let mut failures = Vec::new();
         while tried.len() < MAX_VERSIONS_TRIED
-            && let Some(ServedModel { card, version, .. }) = self.next_version(app, &tried)
+            && let Some(ServedModel { card, version, capacity, .. }) = self.next_version(app, &tried)
         {
             let context_length = card.context_length;
             let result = match app.with_timeout(ticket.since(), self.preprocess(app, &mut ticket, card)).await {
-                Ok(job) => respond(app, RequestMeta { names, who: &self.who, manner: &self.manner }, ticket, job).await,
+                Ok(job) => {
+                    respond(app, RequestMeta { names, who: &self.who, manner: &self.manner, capacity }, ticket, job)
+                        .await
+                }
                 Err(fault) => Err(RunFault { fault, ticket }),
             };
             match result {

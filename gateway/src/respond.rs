@@ -41,11 +41,13 @@ pub(crate) struct PreprocessedRequest {
     pub(crate) echo: Vec<String>,
 }
 
-/// The parts of a request that do not depend on the model version.
+/// Who sent a request and where it is routed.
 pub(crate) struct RequestMeta<'a> {
     pub(crate) names: &'a Names,
     pub(crate) who: &'a Who,
     pub(crate) manner: &'a Manner,
+    /// Sequence slots of the selected model version.
+    pub(crate) capacity: u32,
 }
 
 /// Sends the job to the workers and builds the response. On error, nothing has been sent to the client.
@@ -55,7 +57,7 @@ pub(crate) async fn respond(
     ticket: Ticket,
     job: PreprocessedRequest,
 ) -> Result<Response, RunFault> {
-    let RequestMeta { names, who, manner } = meta;
+    let RequestMeta { names, who, manner, capacity } = meta;
     let rules = TextRules {
         decoding: job.model.decoding().clone(),
         stops: job.params.stops.as_slice().into(),
@@ -79,6 +81,7 @@ pub(crate) async fn respond(
         names,
         who: who.clone(),
         manner: manner.clone(),
+        capacity,
         origin: job.origin,
         guide: job.params.guide.as_ref().map(|asked| asked.field),
         rules: Arc::new(rules),

@@ -67,6 +67,8 @@ pub(crate) struct Start<'a> {
     pub(crate) guide: Option<&'static str>,
     pub(crate) rules: Arc<TextRules>,
     pub(crate) streaming: bool,
+    /// Sequence slots of the model version.
+    pub(crate) capacity: u32,
 }
 
 impl Run {
@@ -99,7 +101,7 @@ impl Run {
         let mut run = Self {
             parts,
             choices_per_part,
-            batch: Batch::new(app.backend.clone(), calls.collect(), deadline, buffer),
+            batch: Batch::new(app.backend.clone(), calls.collect(), deadline, buffer, start.capacity),
             timeouts: Timeouts::new(deadline, Duration::from_millis(app.config.stream_idle_ms_max)),
             origin: start.origin,
             ticket,
