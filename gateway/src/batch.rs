@@ -37,7 +37,7 @@ use crate::{
 const SLOW_START_GROWTH: usize = 4;
 /// Sequences that one request may have in flight regardless of spare capacity.
 const QUEUED_SEQUENCES_MAX: usize = 4;
-/// Most calls of one request that wait for acceptance at once.
+/// Maximum calls per request that are dispatched but not yet accepted by a worker.
 const PENDING_MAX: usize = 16;
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
