@@ -3,9 +3,14 @@
 //! `cargo run --example custom_scorer -- HOST:PORT KEY_FILE`, beside workers started with `--label power=sun` and without.
 #![allow(clippy::print_stdout)] // an example talks to a person
 
-use starling::routing::{self, Question, Scorer, Slot};
-use starling::worker::{Node, NodeOptions};
-use starling::{JoinConfig, Mesh};
+use starling::JoinConfig;
+use starling::Mesh;
+use starling::routing::Question;
+use starling::routing::Scorer;
+use starling::routing::Slot;
+use starling::routing;
+use starling::worker::Node;
+use starling::worker::NodeOptions;
 
 /// What a request costs on a node without sunshine, in the unit of the other scorers.
 #[derive(Debug)]

@@ -4,12 +4,24 @@
 //! gateway for the model `alphabet`.
 #![allow(clippy::print_stdout)] // an example talks to a person
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling::worker::{
-    Backend, Batch, BlockSlot, Computed, EngineError, Node, NodeOptions, Role, Row, TextModel, TokenId, WorkerRole,
-};
-use starling::{JoinConfig, Mesh};
+use starling::JoinConfig;
+use starling::Mesh;
+use starling::worker::Backend;
+use starling::worker::Batch;
+use starling::worker::BlockSlot;
+use starling::worker::Computed;
+use starling::worker::EngineError;
+use starling::worker::Node;
+use starling::worker::NodeOptions;
+use starling::worker::Role;
+use starling::worker::Row;
+use starling::worker::TextModel;
+use starling::worker::TokenId;
+use starling::worker::WorkerRole;
 
 /// Computes batches; the scheduler, the cache, streaming and cancellation are the cluster's.
 struct Alphabet;

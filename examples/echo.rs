@@ -8,9 +8,12 @@
 //! ```
 #![allow(clippy::print_stdout)] // an example talks to a person
 
-use std::{error::Error, time::Duration};
+use std::error::Error;
+use std::time::Duration;
 
-use starling::{Endpoint, JoinConfig, Mesh};
+use starling::Endpoint;
+use starling::JoinConfig;
+use starling::Mesh;
 
 /// The contract that both sides share: a name, the type of a request, the type of an answer.
 fn echo(mesh: &Mesh) -> Result<Endpoint<String, String>, Box<dyn Error>> {

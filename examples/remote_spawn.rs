@@ -7,10 +7,16 @@
 //! ```
 #![allow(clippy::print_stdout)] // an example talks to a person
 
-use std::{error::Error, time::Duration};
+use std::error::Error;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling::{Actor, Fault, JoinConfig, Mesh, NodeId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling::Actor;
+use starling::Fault;
+use starling::JoinConfig;
+use starling::Mesh;
+use starling::NodeId;
 
 /// An account; nobody can take out more than is in it.
 struct Account {

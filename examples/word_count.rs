@@ -8,10 +8,18 @@
 //! ```
 #![allow(clippy::print_stdout)] // an example talks to a person
 
-use std::{collections::BTreeMap, error::Error, time::Duration};
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling::{Endpoint, Fault, JoinConfig, Mesh, Receiver, Sender};
+use serde::Deserialize;
+use serde::Serialize;
+use starling::Endpoint;
+use starling::Fault;
+use starling::JoinConfig;
+use starling::Mesh;
+use starling::Receiver;
+use starling::Sender;
 
 /// What comes back.
 #[derive(Debug, Serialize, Deserialize)]

@@ -9,17 +9,20 @@
 //! c91d-another-one       tenant=search weight=4 priority=-10 budget=60000
 //! ```
 
-use std::{
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
 
-use starling_gateway::{ApiKey, ApiKeys, Caller, Scope};
+use starling_gateway::ApiKey;
+use starling_gateway::ApiKeys;
+use starling_gateway::Caller;
+use starling_gateway::Scope;
 use thiserror::Error;
-use tokio::{
-    signal::unix::{Signal, SignalKind, signal},
-    time::{sleep, timeout},
-};
+use tokio::signal::unix::Signal;
+use tokio::signal::unix::SignalKind;
+use tokio::signal::unix::signal;
+use tokio::time::sleep;
+use tokio::time::timeout;
 
 /// Largest file that is read, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;

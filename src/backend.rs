@@ -2,24 +2,32 @@
 //!
 //! Called by the HTTP server. Translates words, decides nothing.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, future::BoxFuture};
-use starling_actors::{
-    client::{self, ClusterClient},
-    engine::{ModelCard, TokenizerBundle},
-    generate::{GenerateError, ServedModel},
-    route::{budget::Standing, catalog::Catalog, wishes::Wishes},
-};
-use starling_cluster::{
-    discovery::{InstanceKind, Lifecycle},
-    mesh::Mesh,
-};
-use starling_gateway::{Backend, Call, Generation, Readiness, View, Who};
+use futures::FutureExt;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use starling_actors::client::ClusterClient;
+use starling_actors::client;
+use starling_actors::engine::ModelCard;
+use starling_actors::engine::TokenizerBundle;
+use starling_actors::generate::GenerateError;
+use starling_actors::generate::ServedModel;
+use starling_actors::route::budget::Standing;
+use starling_actors::route::catalog::Catalog;
+use starling_actors::route::wishes::Wishes;
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::mesh::Mesh;
+use starling_gateway::Backend;
+use starling_gateway::Call;
+use starling_gateway::Generation;
+use starling_gateway::Readiness;
+use starling_gateway::View;
+use starling_gateway::Who;
 use starling_ids::ModelId;
 
 use crate::control;

@@ -3,19 +3,23 @@
 //! Called by node start-up (claims a folder) and by the inspection verbs (find running nodes).
 //! Never: two processes in one folder; the lock goes with the process, however it ends.
 
-use std::{
-    fs::{File, TryLockError},
-    hash::{BuildHasher, RandomState},
-    io::{self, Write},
-    net::SocketAddr,
-    path::{Path, PathBuf},
-};
+use std::fs::File;
+use std::fs::TryLockError;
+use std::hash::BuildHasher;
+use std::hash::RandomState;
+use std::io::Write;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use crate::config::{Config, data_home};
+use crate::config::Config;
+use crate::config::data_home;
 
 /// Name of the key file that `starling up` makes in its data folder.
 pub const KEY_FILE: &str = "cluster.key";

@@ -4,17 +4,31 @@
 //! Bounds: the gateway's permits and connections; its mailbox gets one message at the end of a node's life.
 //! If it dies: its connections break, clients see it at once; it is started again on the same address.
 
-use std::{
-    net::SocketAddr,
-    path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
-use starling_cluster::supervise::{FailureSignal, Handle, Restart, SuperviseError, SupervisorHandle, child};
-use starling_gateway::{Backend, DrainReport, Gateway, GatewayConfig, GatewayError, MetricsRender};
-use tokio::{sync::watch, task::JoinSet};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use ractor::RpcReplyPort;
+use starling_cluster::supervise::FailureSignal;
+use starling_cluster::supervise::Handle;
+use starling_cluster::supervise::Restart;
+use starling_cluster::supervise::SuperviseError;
+use starling_cluster::supervise::SupervisorHandle;
+use starling_cluster::supervise::child;
+use starling_gateway::Backend;
+use starling_gateway::DrainReport;
+use starling_gateway::Gateway;
+use starling_gateway::GatewayConfig;
+use starling_gateway::GatewayError;
+use starling_gateway::MetricsRender;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use crate::api_keys;
 

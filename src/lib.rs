@@ -340,27 +340,93 @@ pub mod shutdown;
 pub mod telemetry;
 pub mod worker;
 
-pub use starling_cluster::{
-    config::{ClusterConfig, ConfigError, Timings},
-    discovery::{Instance, InstanceKind, Lifecycle, NodeRecord, NodeState, NodeView, Snapshot},
-    mesh::{ClusterError, Failed, LEAVE_MAX, Mesh},
-    program::{
-        Actor, ActorEvent, ActorHandle, Answers, Below, CallError, CallInfo, Candidate, Client, Component,
-        DirectoryFault, Duplex, Emitter, Endpoint, Group, GroupMember, InstanceEvent, InstanceId, InstanceView,
-        InstanceWatch, JoinConfig, Lifetime, Monitor, Namespace, Opening, Operator, Picker, Pipeline, Receiver,
-        RemoteActor, RequestFault, Sender, ServeError, ServedEndpoint, Service, SpawnError, SpawnOptions, StopReason,
-        TellError, current_call, emit, service_fn,
-    },
-    security::{ClusterKey, KeyError, KeyRing},
-    stream::{
-        Acceptor, Advice, Baggage, BaggageError, Context, Endpoints, Fault, FaultKind, Incoming, Layer, Opened,
-        StreamError, StreamHandler, StreamRx, StreamTx,
-    },
-    supervise,
-};
-pub use starling_ids::{EndpointName, Incarnation, ModelId, NodeId, RequestId, WorkerId};
 /// The crates whose types appear in this library's functions, in the versions it uses.
-pub use {bytes, futures, ractor};
+pub use bytes;
+/// The crates whose types appear in this library's functions, in the versions it uses.
+pub use futures;
+/// The crates whose types appear in this library's functions, in the versions it uses.
+pub use ractor;
+pub use starling_cluster::config::ClusterConfig;
+pub use starling_cluster::config::ConfigError;
+pub use starling_cluster::config::Timings;
+pub use starling_cluster::discovery::Instance;
+pub use starling_cluster::discovery::InstanceKind;
+pub use starling_cluster::discovery::Lifecycle;
+pub use starling_cluster::discovery::NodeRecord;
+pub use starling_cluster::discovery::NodeState;
+pub use starling_cluster::discovery::NodeView;
+pub use starling_cluster::discovery::Snapshot;
+pub use starling_cluster::mesh::ClusterError;
+pub use starling_cluster::mesh::Failed;
+pub use starling_cluster::mesh::LEAVE_MAX;
+pub use starling_cluster::mesh::Mesh;
+pub use starling_cluster::program::Actor;
+pub use starling_cluster::program::ActorEvent;
+pub use starling_cluster::program::ActorHandle;
+pub use starling_cluster::program::Answers;
+pub use starling_cluster::program::Below;
+pub use starling_cluster::program::CallError;
+pub use starling_cluster::program::CallInfo;
+pub use starling_cluster::program::Candidate;
+pub use starling_cluster::program::Client;
+pub use starling_cluster::program::Component;
+pub use starling_cluster::program::DirectoryFault;
+pub use starling_cluster::program::Duplex;
+pub use starling_cluster::program::Emitter;
+pub use starling_cluster::program::Endpoint;
+pub use starling_cluster::program::Group;
+pub use starling_cluster::program::GroupMember;
+pub use starling_cluster::program::InstanceEvent;
+pub use starling_cluster::program::InstanceId;
+pub use starling_cluster::program::InstanceView;
+pub use starling_cluster::program::InstanceWatch;
+pub use starling_cluster::program::JoinConfig;
+pub use starling_cluster::program::Lifetime;
+pub use starling_cluster::program::Monitor;
+pub use starling_cluster::program::Namespace;
+pub use starling_cluster::program::Opening;
+pub use starling_cluster::program::Operator;
+pub use starling_cluster::program::Picker;
+pub use starling_cluster::program::Pipeline;
+pub use starling_cluster::program::Receiver;
+pub use starling_cluster::program::RemoteActor;
+pub use starling_cluster::program::RequestFault;
+pub use starling_cluster::program::Sender;
+pub use starling_cluster::program::ServeError;
+pub use starling_cluster::program::ServedEndpoint;
+pub use starling_cluster::program::Service;
+pub use starling_cluster::program::SpawnError;
+pub use starling_cluster::program::SpawnOptions;
+pub use starling_cluster::program::StopReason;
+pub use starling_cluster::program::TellError;
+pub use starling_cluster::program::current_call;
+pub use starling_cluster::program::emit;
+pub use starling_cluster::program::service_fn;
+pub use starling_cluster::security::ClusterKey;
+pub use starling_cluster::security::KeyError;
+pub use starling_cluster::security::KeyRing;
+pub use starling_cluster::stream::Acceptor;
+pub use starling_cluster::stream::Advice;
+pub use starling_cluster::stream::Baggage;
+pub use starling_cluster::stream::BaggageError;
+pub use starling_cluster::stream::Context;
+pub use starling_cluster::stream::Endpoints;
+pub use starling_cluster::stream::Fault;
+pub use starling_cluster::stream::FaultKind;
+pub use starling_cluster::stream::Incoming;
+pub use starling_cluster::stream::Layer;
+pub use starling_cluster::stream::Opened;
+pub use starling_cluster::stream::StreamError;
+pub use starling_cluster::stream::StreamHandler;
+pub use starling_cluster::stream::StreamRx;
+pub use starling_cluster::stream::StreamTx;
+pub use starling_cluster::supervise;
+pub use starling_ids::EndpointName;
+pub use starling_ids::Incarnation;
+pub use starling_ids::ModelId;
+pub use starling_ids::NodeId;
+pub use starling_ids::RequestId;
+pub use starling_ids::WorkerId;
 
 /// The examples of the source folder, whole. Each is run by a test as the processes it describes.
 #[cfg(doc)]

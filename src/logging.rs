@@ -4,9 +4,14 @@
 
 use std::io::IsTerminal;
 
-use tracing_subscriber::{EnvFilter, Layer, Registry, layer::SubscriberExt, util::SubscriberInitExt};
+use tracing_subscriber::EnvFilter;
+use tracing_subscriber::Layer;
+use tracing_subscriber::Registry;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::config::{LogFormat, variable};
+use crate::config::LogFormat;
+use crate::config::variable;
 
 /// The actor library logs each session at `info` and each end of one at `warn`, in its own words and with its own
 /// spans around our lines. What of it matters is logged by us. A filter that names these crates has the last word.

@@ -2,23 +2,27 @@
 //!
 //! Called by a starting node; `starling fetch` does the first half alone. Bounds: those of [`crate::hub`].
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use starling_actors::route::wishes::REVISION;
-use starling_engine::{
-    EngineKind, IdentityOptions, LoadError, LoadedModel, ModelOptions, Progress, embedded, sidecar::SidecarModel,
-    simulated::SimulatedModel,
-};
+use starling_engine::EngineKind;
+use starling_engine::IdentityOptions;
+use starling_engine::LoadError;
+use starling_engine::LoadedModel;
+use starling_engine::ModelOptions;
+use starling_engine::Progress;
+use starling_engine::embedded;
+use starling_engine::sidecar::SidecarModel;
+use starling_engine::simulated::SimulatedModel;
 
-use crate::{
-    config::{Config, ModelSource},
-    hub::{Hub, Part},
-    node::StartError,
-    progress::LoadProgress,
-};
+use crate::config::Config;
+use crate::config::ModelSource;
+use crate::hub::Hub;
+use crate::hub::Part;
+use crate::node::StartError;
+use crate::progress::LoadProgress;
 
 /// The word for an engine in labels.
 pub(crate) fn engine_label(engine: EngineKind) -> &'static str {

@@ -3,48 +3,64 @@
 //! Called by `starling up` and `starling join`. Steps: metrics, data folder, key, model, mesh, cast, HTTP server,
 //! node.json. A step that fails undoes those before it. Bounds: the drain ends after [`Config::drain`].
 
-use std::{
-    net::{SocketAddr, UdpSocket},
-    path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant, SystemTime},
-};
+use std::net::SocketAddr;
+use std::net::UdpSocket;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
+use std::time::SystemTime;
 
 use metrics_exporter_prometheus::PrometheusHandle;
-use starling_actors::tree::{self, NodeOptions, WorkerRole};
-use starling_cluster::{
-    config::{ClusterConfig, Timings},
-    discovery::{Instance, InstanceKind, Lifecycle},
-    membership::{self, Seeds},
-    mesh::{ClusterError, Failed, Mesh},
-    security::{KeyError, KeyRing},
-    supervise::{Policy, SuperviseError},
-};
-use starling_engine::{LoadError, LoadedModel};
-use starling_gateway::{Backend, GatewayConfig, Limits};
+use starling_actors::tree::NodeOptions;
+use starling_actors::tree::WorkerRole;
+use starling_actors::tree;
+use starling_cluster::config::ClusterConfig;
+use starling_cluster::config::Timings;
+use starling_cluster::discovery::Instance;
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::membership::Seeds;
+use starling_cluster::membership;
+use starling_cluster::mesh::ClusterError;
+use starling_cluster::mesh::Failed;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::security::KeyError;
+use starling_cluster::security::KeyRing;
+use starling_cluster::supervise::Policy;
+use starling_cluster::supervise::SuperviseError;
+use starling_engine::LoadError;
+use starling_engine::LoadedModel;
+use starling_gateway::Backend;
+use starling_gateway::GatewayConfig;
+use starling_gateway::Limits;
 use starling_ids::EndpointName;
-use starling_kv::{
-    tier::{DiskOptions, TierOptions},
-    transport::{UcxConfig, Ways},
-};
+use starling_kv::tier::DiskOptions;
+use starling_kv::tier::TierOptions;
+use starling_kv::transport::UcxConfig;
+use starling_kv::transport::Ways;
 use thiserror::Error;
 
-use crate::{
-    api_keys::{self, ApiKeysError},
-    backend::{ClusterBackend, NodeBackend},
-    config::Config,
-    control,
-    facts::Facts,
-    home::{Home, HomeError, NodeFile},
-    http_server::{HttpError, HttpServer, HttpSettings},
-    hub::HubError,
-    model, open_files,
-    shutdown::Ending,
-    telemetry,
-};
+use crate::api_keys::ApiKeysError;
+use crate::api_keys;
+use crate::backend::ClusterBackend;
+use crate::backend::NodeBackend;
+use crate::config::Config;
+use crate::control;
+use crate::facts::Facts;
+use crate::home::Home;
+use crate::home::HomeError;
+use crate::home::NodeFile;
+use crate::http_server::HttpError;
+use crate::http_server::HttpServer;
+use crate::http_server::HttpSettings;
+use crate::hub::HubError;
+use crate::model;
+use crate::open_files;
+use crate::shutdown::Ending;
+use crate::telemetry;
 
 /// How often histograms are folded, so that samples nobody scrapes do not pile up.
 const UPKEEP_EVERY: Duration = Duration::from_secs(5);

@@ -3,7 +3,10 @@
 //! Called at a node's start. Every client, every peer and every file takes one; the limit that most systems begin with
 //! is 1,024, which a gateway reaches long before anything else is short.
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::process::Resource;
+use rustix::process::Rlimit;
+use rustix::process::getrlimit;
+use rustix::process::setrlimit;
 
 /// Raises this process's limit to the most it may have.
 pub(crate) fn raise() {

@@ -4,7 +4,9 @@
 
 use std::io;
 
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::Signal;
+use tokio::signal::unix::SignalKind;
+use tokio::signal::unix::signal;
 
 /// Ctrl-C and SIGTERM, from the moment of [`Ending::listen`].
 #[derive(Debug)]

@@ -4,20 +4,35 @@
 //! the engine's. [`TextModel`] adds a tokenizer with one token a byte, so that a made-up model needs no file; a real one
 //! implements [`LoadedModel`] with its own tokenizer. [`Node::start`] makes it a worker that routers find.
 
-pub use starling_actors::{
-    route::split::Role,
-    tree::{Node, NodeError, NodeOptions, WorkerRole},
-};
-pub use starling_engine::{
-    Capabilities, Engine, EngineError, EngineKind, EngineLimits, IdentityOptions, KvIdentity, LoadError, LoadedModel,
-    ModelCard, ModelOptions, TokenizerBundle,
-    backend::{Backend, Batch, BatchItem, BlockSlot, Computed, Row},
-    core::CoreEngine,
-    stall::report_progress,
-};
+pub use starling_actors::route::split::Role;
+pub use starling_actors::tree::Node;
+pub use starling_actors::tree::NodeError;
+pub use starling_actors::tree::NodeOptions;
+pub use starling_actors::tree::WorkerRole;
+pub use starling_engine::Capabilities;
+pub use starling_engine::Engine;
+pub use starling_engine::EngineError;
+pub use starling_engine::EngineKind;
+pub use starling_engine::EngineLimits;
+pub use starling_engine::IdentityOptions;
+pub use starling_engine::KvIdentity;
+pub use starling_engine::LoadError;
+pub use starling_engine::LoadedModel;
+pub use starling_engine::ModelCard;
+pub use starling_engine::ModelOptions;
+pub use starling_engine::TokenizerBundle;
+pub use starling_engine::backend::Backend;
+pub use starling_engine::backend::Batch;
+pub use starling_engine::backend::BatchItem;
+pub use starling_engine::backend::BlockSlot;
+pub use starling_engine::backend::Computed;
+pub use starling_engine::backend::Row;
+pub use starling_engine::core::CoreEngine;
+pub use starling_engine::stall::report_progress;
 pub use starling_ids::TokenId;
 
-use starling_engine::{KernelChoice, simulated::SimulatedModel};
+use starling_engine::KernelChoice;
+use starling_engine::simulated::SimulatedModel;
 use starling_ids::ModelId;
 
 /// Cache that each engine of a [`TextModel`] is given, bytes.

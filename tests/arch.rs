@@ -1,11 +1,11 @@
 //! The shape of the workspace, as a test: who may import whom, and which folders stay free of I/O and clocks.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::Command;
 
 /// Each crate of the workspace and the crates of the workspace it may name. Benchmarks and tests may use all.
 const MAY_USE: &[(&str, &[&str])] = &[

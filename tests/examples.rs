@@ -1,17 +1,27 @@
 //! The examples, run as people run them: each as processes of their own, to the end, with what they print.
 
-use std::{
-    path::{Path, PathBuf},
-    process::Stdio,
-    time::{Duration, Instant},
-};
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling::{Actor, ActorEvent, CallError, DirectoryFault, Fault, JoinConfig, Mesh, NodeId};
-use tokio::{
-    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines},
-    process::{Child, ChildStdout, Command},
-    time::timeout,
-};
+use starling::Actor;
+use starling::ActorEvent;
+use starling::CallError;
+use starling::DirectoryFault;
+use starling::Fault;
+use starling::JoinConfig;
+use starling::Mesh;
+use starling::NodeId;
+use tokio::io::AsyncBufReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::io::BufReader;
+use tokio::io::Lines;
+use tokio::process::Child;
+use tokio::process::ChildStdout;
+use tokio::process::Command;
+use tokio::time::timeout;
 
 /// Longest wait for any line or end.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,6 +1,7 @@
 //! Writes this node's own entries in the directory.
 
-use starling_cluster::{discovery::Instance, mesh::Mesh};
+use starling_cluster::discovery::Instance;
+use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
 
 /// Adds or replaces an entry. What is not given stays as it was.

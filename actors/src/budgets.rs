@@ -9,25 +9,27 @@
 #[cfg(test)]
 mod tests;
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
-use starling_cluster::{
-    mesh::Mesh,
-    stream::{Fault, FaultKind},
-    supervise::Handle,
-};
-use starling_ids::{Metric, NodeId};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use ractor::RpcReplyPort;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::supervise::Handle;
+use starling_ids::Metric;
+use starling_ids::NodeId;
 
-use crate::{
-    names,
-    route::budget::{Lease, LeaseAsk, owner::Owner},
-};
+use crate::names;
+use crate::route::budget::Lease;
+use crate::route::budget::LeaseAsk;
+use crate::route::budget::owner::Owner;
 
 /// Longest wait for the actor; a grant takes microseconds.
 const GRANT_MAX: Duration = Duration::from_secs(1);

@@ -2,10 +2,12 @@
 //!
 //! Rows cross nodes as MessagePack; fields are only ever appended.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_engine::EngineLoad;
 use starling_ids::WorkerId;
-use starling_kv::tier::{TierLoad, TierStats};
+use starling_kv::tier::TierLoad;
+use starling_kv::tier::TierStats;
 
 /// One tier of one worker. Counters rise from the start of its engine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -3,15 +3,15 @@
 //! Called by workers, which put them, and by [`crate::view::View`], which reads the directory through them. Bounds:
 //! [`KEPT_MAX`] decoded cards; fetches as the blobs bound them.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
 
-use starling_cluster::{
-    blobs::{BlobDigest, Blobs},
-    mesh::Mesh,
-};
+use starling_cluster::blobs::BlobDigest;
+use starling_cluster::blobs::Blobs;
+use starling_cluster::mesh::Mesh;
 
 use crate::route::catalog::Card;
 

@@ -4,16 +4,28 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling_engine::{FinishReason, Guide, ModelCard, ModelVersion, SampledToken, SamplingParams, StopParams};
-use starling_ids::{AttemptId, BlockHash, Incarnation, ModelId, RequestId, TokenId, WorkerId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_engine::FinishReason;
+use starling_engine::Guide;
+use starling_engine::ModelCard;
+use starling_engine::ModelVersion;
+use starling_engine::SampledToken;
+use starling_engine::SamplingParams;
+use starling_engine::StopParams;
+use starling_ids::AttemptId;
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::ModelId;
+use starling_ids::RequestId;
+use starling_ids::TokenId;
+use starling_ids::WorkerId;
 use starling_kv::hash::HashSeed;
 use thiserror::Error;
 
-use crate::route::{
-    receipt::{Outcome, Receipt},
-    wishes::Wishes,
-};
+use crate::route::receipt::Outcome;
+use crate::route::receipt::Receipt;
+use crate::route::wishes::Wishes;
 
 /// The time left of a request without a total timeout: never reached, yet safe to add to any clock.
 pub const NO_DEADLINE: Duration = Duration::from_secs(365 * 86_400);

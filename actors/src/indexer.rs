@@ -10,30 +10,34 @@
 mod guesses;
 pub mod knowledge;
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_cluster::{
-    stream::{Context, Opened, StreamError},
-    supervise::FailureSignal,
-};
-use starling_ids::{Incarnation, RequestId, WorkerId};
-use tokio::task::{AbortHandle, JoinSet};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Opened;
+use starling_cluster::stream::StreamError;
+use starling_cluster::supervise::FailureSignal;
+use starling_ids::Incarnation;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
+use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 
-use crate::{
-    names,
-    report::{BucketAsk, Subscribe, WorkerNews},
-    view::View,
-};
-use knowledge::{Knowledge, Token, Unfit};
+use crate::names;
+use crate::report::BucketAsk;
+use crate::report::Subscribe;
+use crate::report::WorkerNews;
+use crate::view::View;
+use knowledge::Knowledge;
+use knowledge::Token;
+use knowledge::Unfit;
 
 /// First wait before a subscription is tried again; doubled up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(50);

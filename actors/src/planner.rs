@@ -15,28 +15,44 @@ pub mod hook;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_cluster::supervise::{Handle, TaskOwner};
-use starling_ids::{Metric, ModelId, NodeId};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use starling_cluster::supervise::Handle;
+use starling_cluster::supervise::TaskOwner;
+use starling_ids::Metric;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
 use tokio::time::MissedTickBehavior;
 
-use crate::{
-    plan::{Action, Baseline, Mode, Observation, Outlook, Plan, Rules},
-    route::{catalog::Catalog, slots, split::Role},
-    router_shard::ShardShared,
-    view::View,
-};
-use board::{Board, PlanRow};
-use hook::{Hook, Order};
+use crate::plan::Action;
+use crate::plan::Baseline;
+use crate::plan::Mode;
+use crate::plan::Observation;
+use crate::plan::Outlook;
+use crate::plan::Plan;
+use crate::plan::Rules;
+use crate::route::catalog::Catalog;
+use crate::route::slots;
+use crate::route::split::Role;
+use crate::router_shard::ShardShared;
+use crate::view::View;
+use board::Board;
+use board::PlanRow;
+use hook::Hook;
+use hook::Order;
 
 /// Models that one node plans for; of more, the first by name.
 const MODELS_MAX: usize = 256;

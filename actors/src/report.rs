@@ -2,12 +2,19 @@
 //!
 //! These cross nodes as MessagePack. Fields are only ever appended, each with a default.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_engine::EngineLoad;
-use starling_ids::{BlockHash, Incarnation, WorkerId};
-use starling_kv::{events::EventBatch, hash::SetDigest, index::Tier};
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
+use starling_kv::events::EventBatch;
+use starling_kv::hash::SetDigest;
+use starling_kv::index::Tier;
 
-use crate::route::{below::TierRates, rates::Rates, split::KvLink};
+use crate::route::below::TierRates;
+use crate::route::rates::Rates;
+use crate::route::split::KvLink;
 
 /// Blocks in one part of an inventory, so that a part stays below 64 KiB.
 pub const INVENTORY_PART_BLOCKS: usize = 1_024;

@@ -16,39 +16,67 @@ mod mind;
 mod tests;
 mod waiting;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
-use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
-use starling_cluster::{
-    discovery::{Instance, InstanceKind},
-    stream::{Context, Fault, FaultKind, Incoming, StreamHandler, StreamRx, StreamTx},
-    supervise::{Handle, StateLock, TaskOwner, Tasks},
-};
-use starling_ids::{Metric, ModelId, NodeId, RequestId};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use ractor::RpcReplyPort;
+use starling_cluster::discovery::Instance;
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::Incoming;
+use starling_cluster::stream::StreamHandler;
+use starling_cluster::stream::StreamRx;
+use starling_cluster::stream::StreamTx;
+use starling_cluster::supervise::Handle;
+use starling_cluster::supervise::StateLock;
+use starling_cluster::supervise::TaskOwner;
+use starling_cluster::supervise::Tasks;
+use starling_ids::Metric;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 use tokio::sync::Notify;
 
-use crate::{
-    announce::{announce, withdraw},
-    generate::{NO_DEADLINE, RouteNote, RouteReply, RouteRequest, VersionedModel},
-    indexer::knowledge::Knowledge,
-    names,
-    plan::SeenAll,
-    route::{
-        desk::{Decision, Desk, Ticket},
-        policy::{PolicyConfig, PolicyError},
-        queue::QueueConfig,
-        receipt::Receipt,
-        regret::Regret,
-        spread::SpreadRule,
-    },
-    seat::{Seat, Seated},
-    view::View,
-};
+use crate::announce::announce;
+use crate::announce::withdraw;
+use crate::generate::NO_DEADLINE;
+use crate::generate::RouteNote;
+use crate::generate::RouteReply;
+use crate::generate::RouteRequest;
+use crate::generate::VersionedModel;
+use crate::indexer::knowledge::Knowledge;
+use crate::names;
+use crate::plan::SeenAll;
+use crate::route::desk::Decision;
+use crate::route::desk::Desk;
+use crate::route::desk::Ticket;
+use crate::route::policy::PolicyConfig;
+use crate::route::policy::PolicyError;
+use crate::route::queue::QueueConfig;
+use crate::route::receipt::Receipt;
+use crate::route::regret::Regret;
+use crate::route::spread::SpreadRule;
+use crate::seat::Seat;
+use crate::seat::Seated;
+use crate::view::View;
 use keeper::Standing;
-use mind::{Answer, Grant, Letter, Mind, Question};
-use waiting::{Waiting, balance, pump, wait};
+use mind::Answer;
+use mind::Grant;
+use mind::Letter;
+use mind::Mind;
+use mind::Question;
+use waiting::Waiting;
+use waiting::balance;
+use waiting::pump;
+use waiting::wait;
 
 /// Reservations held at one time.
 const RESERVATIONS_MAX: usize = 65_536;

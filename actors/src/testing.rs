@@ -1,34 +1,57 @@
 //! A small deterministic engine with faults on request, and a node around it, for the tests of this crate.
 
-use std::{
-    collections::{HashMap, HashSet, VecDeque},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::collections::HashSet;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures::StreamExt;
-use starling_cluster::{config::ClusterConfig, discovery::InstanceKind, mesh::Mesh, security::ClusterKey};
-use starling_engine::{
-    Capabilities, Engine, EngineError, EngineLimits, EngineLoad, FinishReason, LoadedModel, ModelCard, SampledToken,
-    SamplingParams, SequenceDelta, SequenceId, SequenceRequest, StepOutput, StopParams, SubmitError, TokenizerBundle,
-    contract::ExportedBlock,
-};
-use starling_ids::{BlockHash, ModelId, NodeId, RequestId, TokenId};
-use starling_kv::{
-    events::KvEvent,
-    hash::{HashSeed, SeedParts, block_hashes},
-};
+use starling_cluster::config::ClusterConfig;
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::security::ClusterKey;
+use starling_engine::Capabilities;
+use starling_engine::Engine;
+use starling_engine::EngineError;
+use starling_engine::EngineLimits;
+use starling_engine::EngineLoad;
+use starling_engine::FinishReason;
+use starling_engine::LoadedModel;
+use starling_engine::ModelCard;
+use starling_engine::SampledToken;
+use starling_engine::SamplingParams;
+use starling_engine::SequenceDelta;
+use starling_engine::SequenceId;
+use starling_engine::SequenceRequest;
+use starling_engine::StepOutput;
+use starling_engine::StopParams;
+use starling_engine::SubmitError;
+use starling_engine::TokenizerBundle;
+use starling_engine::contract::ExportedBlock;
+use starling_ids::BlockHash;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
+use starling_ids::TokenId;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::hash::SeedParts;
+use starling_kv::hash::block_hashes;
 
-use crate::{
-    client::{Call, GenerateStream},
-    generate::{GenerateError, GenerateFrame, GenerateSpec},
-    route::queue::QueueConfig,
-    route::split::Role,
-    tree::{Node, NodeOptions, WorkerRole},
-};
+use crate::client::Call;
+use crate::client::GenerateStream;
+use crate::generate::GenerateError;
+use crate::generate::GenerateFrame;
+use crate::generate::GenerateSpec;
+use crate::route::queue::QueueConfig;
+use crate::route::split::Role;
+use crate::tree::Node;
+use crate::tree::NodeOptions;
+use crate::tree::WorkerRole;
 
 /// A prompt with this token makes the engine panic in its next step.
 pub(crate) const PANIC_TOKEN: TokenId = 6_666;

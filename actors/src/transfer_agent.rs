@@ -20,31 +20,47 @@ mod reorder;
 mod tests;
 mod wire;
 
-use std::{
-    collections::HashMap,
-    net::{Ipv4Addr, SocketAddr},
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::net::Ipv4Addr;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::Weak;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_cluster::{mesh::Mesh, supervise::Handle};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervise::Handle;
 use starling_engine::backend::KvMemory;
-use starling_kv::transport::{
-    Descriptor, Fabric, FabricConfig, GrantToken, HostId, Region, RegionId, Session, TransferError, TransportKind, Ways,
-};
+use starling_kv::transport::Descriptor;
+use starling_kv::transport::Fabric;
+use starling_kv::transport::FabricConfig;
+use starling_kv::transport::GrantToken;
+use starling_kv::transport::HostId;
+use starling_kv::transport::Region;
+use starling_kv::transport::RegionId;
+use starling_kv::transport::Session;
+use starling_kv::transport::TransferError;
+use starling_kv::transport::TransportKind;
+use starling_kv::transport::Ways;
 
-pub(crate) use face::{KvFace, Place};
+pub(crate) use face::KvFace;
+pub(crate) use face::Place;
 pub(crate) use hold::KvDoor;
-pub(crate) use pull::{Heard, Pull, pull};
+pub(crate) use pull::Heard;
+pub(crate) use pull::Pull;
+pub(crate) use pull::pull;
 
-use crate::{
-    seat::{Seat, Seated},
-    worker::WorkerShared,
-};
+use crate::seat::Seat;
+use crate::seat::Seated;
+use crate::worker::WorkerShared;
 
 /// How often leases are looked at.
 const SWEEP: Duration = Duration::from_millis(100);

@@ -18,41 +18,60 @@
 #[cfg(test)]
 mod tests;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_cluster::{
-    discovery::{Lifecycle, Snapshot},
-    mesh::Mesh,
-    stream::{Fault, FaultKind},
-    supervise::{Handle, Policy, Restart, SuperviseError, SupervisorHandle, child},
-};
-use starling_engine::{LoadedModel, simulated::faults::Fault as EngineFault, stall::StallConfig};
-use starling_ids::{BlockHash, ModelId, NodeId, RequestId, WorkerId};
-use starling_kv::{tier::TierOptions, transport::Ways};
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::discovery::Snapshot;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::supervise::Handle;
+use starling_cluster::supervise::Policy;
+use starling_cluster::supervise::Restart;
+use starling_cluster::supervise::SuperviseError;
+use starling_cluster::supervise::SupervisorHandle;
+use starling_cluster::supervise::child;
+use starling_engine::LoadedModel;
+use starling_engine::simulated::faults::Fault as EngineFault;
+use starling_engine::stall::StallConfig;
+use starling_ids::BlockHash;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
+use starling_kv::tier::TierOptions;
+use starling_kv::transport::Ways;
 use thiserror::Error;
 
-use crate::{
-    budgets::{self, BudgetOwner},
-    cache_report::CacheRow,
-    cards,
-    client::ClusterClient,
-    indexer::{Indexer, IndexerArgs, knowledge::Knowledge},
-    names,
-    planner::{Planner, PlannerOptions, PlannerShared},
-    route::{
-        policy::{PolicyConfig, PolicyError},
-        queue::QueueConfig,
-        receipt::Receipt,
-        split::Role,
-        spread::SpreadRule,
-    },
-    router_shard::{RouterShard, ShardRules, ShardShared},
-    transfer_agent::{AgentShared, TransferAgent},
-    view::View,
-    worker::{Worker, WorkerShared},
-};
+use crate::budgets::BudgetOwner;
+use crate::budgets;
+use crate::cache_report::CacheRow;
+use crate::cards;
+use crate::client::ClusterClient;
+use crate::indexer::Indexer;
+use crate::indexer::IndexerArgs;
+use crate::indexer::knowledge::Knowledge;
+use crate::names;
+use crate::planner::Planner;
+use crate::planner::PlannerOptions;
+use crate::planner::PlannerShared;
+use crate::route::policy::PolicyConfig;
+use crate::route::policy::PolicyError;
+use crate::route::queue::QueueConfig;
+use crate::route::receipt::Receipt;
+use crate::route::split::Role;
+use crate::route::spread::SpreadRule;
+use crate::router_shard::RouterShard;
+use crate::router_shard::ShardRules;
+use crate::router_shard::ShardShared;
+use crate::transfer_agent::AgentShared;
+use crate::transfer_agent::TransferAgent;
+use crate::view::View;
+use crate::worker::Worker;
+use crate::worker::WorkerShared;
 
 /// What a worker node computes with.
 #[derive(Clone)]

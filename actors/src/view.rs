@@ -3,25 +3,28 @@
 //! Called by the client, the indexer and the router shard of a node. Owns the tasks that follow the directory and fetch
 //! cards; they end with it. Bounds: one fetch a card, [`FETCHES_MAX`] at one time.
 
-use std::{
-    collections::BTreeSet,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, PoisonError, Weak},
-    time::Duration,
-};
+use std::collections::BTreeSet;
+use std::panic::AssertUnwindSafe;
+use std::panic::catch_unwind;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::sync::Weak;
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use starling_cluster::{blobs::BlobDigest, discovery::Snapshot, mesh::Mesh, supervise::TaskOwner};
+use starling_cluster::blobs::BlobDigest;
+use starling_cluster::discovery::Snapshot;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervise::TaskOwner;
 use starling_ids::ModelId;
-use tokio::{
-    sync::watch,
-    time::{Instant, timeout_at},
-};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio::time::timeout_at;
 
-use crate::{
-    cards::Cards,
-    route::{catalog::Catalog, recent_models::RecentModels},
-};
+use crate::cards::Cards;
+use crate::route::catalog::Catalog;
+use crate::route::recent_models::RecentModels;
 
 /// Cards being fetched at one time.
 const FETCHES_MAX: usize = 32;

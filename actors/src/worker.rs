@@ -27,57 +27,82 @@ mod takeover;
 mod tests;
 mod watchdog;
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-        mpsc::sync_channel,
-    },
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_cluster::{
-    blobs::BlobDigest,
-    discovery::{Instance, InstanceKind, Lifecycle},
-    mesh::Mesh,
-    supervise::{Handle, TaskOwner},
-};
-use starling_engine::{
-    Capabilities, EngineLoad, LoadedModel, ModelVersion,
-    simulated::faults::{Fault, FaultSwitch},
-};
-use starling_ids::{Incarnation, WorkerId};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use starling_cluster::blobs::BlobDigest;
+use starling_cluster::discovery::Instance;
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervise::Handle;
+use starling_cluster::supervise::TaskOwner;
+use starling_engine::Capabilities;
+use starling_engine::EngineLoad;
+use starling_engine::LoadedModel;
+use starling_engine::ModelVersion;
+use starling_engine::simulated::faults::Fault;
+use starling_engine::simulated::faults::FaultSwitch;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 use starling_kv::tier::TierOptions;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
+use tokio::sync::watch;
 
-use crate::{
-    announce::{announce, withdraw},
-    cache_report::{self, CacheRow},
-    cards,
-    generate::GenerateSpec,
-    names,
-    report::LoadReport,
-    route::{
-        catalog::{MODEL_VERSION, SILENT},
-        split::{KvLink, Role},
-        wishes::ADAPTER,
-    },
-    seat::{Seat, Seated},
-    transfer_agent::{AgentShared, KvDoor},
-    tree::{EngineManner, WorkerRole},
-};
-pub(crate) use blocks::{Blocks, Lent, Returns, Room, RoomAsk, Watch};
+use crate::announce::announce;
+use crate::announce::withdraw;
+use crate::cache_report::CacheRow;
+use crate::cache_report;
+use crate::cards;
+use crate::generate::GenerateSpec;
+use crate::names;
+use crate::report::LoadReport;
+use crate::route::catalog::MODEL_VERSION;
+use crate::route::catalog::SILENT;
+use crate::route::split::KvLink;
+use crate::route::split::Role;
+use crate::route::wishes::ADAPTER;
+use crate::seat::Seat;
+use crate::seat::Seated;
+use crate::transfer_agent::AgentShared;
+use crate::transfer_agent::KvDoor;
+use crate::tree::EngineManner;
+use crate::tree::WorkerRole;
+pub(crate) use blocks::Blocks;
+pub(crate) use blocks::Lent;
+pub(crate) use blocks::Returns;
+pub(crate) use blocks::Room;
+pub(crate) use blocks::RoomAsk;
+pub(crate) use blocks::Watch;
 pub(crate) use forward::InFlightGuard;
 pub(crate) use guide::prepare;
-pub(crate) use leaving::{Arrivals, Leaving, LentLive};
-pub(crate) use port::{AnswerStart, CancelGuard, Command, Delivery, Port, Submission};
+pub(crate) use leaving::Arrivals;
+pub(crate) use leaving::Leaving;
+pub(crate) use leaving::LentLive;
+pub(crate) use port::AnswerStart;
+pub(crate) use port::CancelGuard;
+pub(crate) use port::Command;
+pub(crate) use port::Delivery;
+pub(crate) use port::Port;
+pub(crate) use port::Submission;
 
-use doors::{EventsDoor, GenerateDoor};
-use engine_handle::{ENGINES_MAX, EngineThread};
-use engine_thread::{EngineArgs, EngineNews};
-use port::{COMMANDS_MAX, Cancels};
+use doors::EventsDoor;
+use doors::GenerateDoor;
+use engine_handle::ENGINES_MAX;
+use engine_handle::EngineThread;
+use engine_thread::EngineArgs;
+use engine_thread::EngineNews;
+use port::COMMANDS_MAX;
+use port::Cancels;
 
 /// Streams of one worker, requests and subscribers together.
 const STREAMS_MAX: usize = 16_384;

@@ -12,10 +12,12 @@ pub mod links;
 pub mod selection;
 pub mod sim;
 
-use std::{path::PathBuf, process::Command};
+use std::path::PathBuf;
+use std::process::Command;
 
 use serde::Serialize;
-use starling_engine::{Activations, hub::HubFolder};
+use starling_engine::Activations;
+use starling_engine::hub::HubFolder;
 
 /// Where and of what a figure was taken.
 #[derive(Debug, Clone, Serialize)]

@@ -1,16 +1,18 @@
 //! What a node needs to know to take part in a cluster, checked once before anything starts.
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use crate::{
-    discovery::LABEL_MAX,
-    membership::{SeedError, Seeds},
-    security::KeyRing,
-    wire::limits,
-};
+use crate::discovery::LABEL_MAX;
+use crate::membership::SeedError;
+use crate::membership::Seeds;
+use crate::security::KeyRing;
+use crate::wire::limits;
 
 /// Labels of one node.
 const LABELS_MAX: usize = 64;

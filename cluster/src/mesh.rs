@@ -16,32 +16,64 @@ mod start;
 #[cfg(test)]
 mod tests;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use starling_ids::{EndpointName, Incarnation, Metric, NameError, NodeId};
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::NameError;
+use starling_ids::NodeId;
 use thiserror::Error;
-use tokio::{net::TcpListener, sync::watch};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 pub use self::failed::Failed;
 pub(crate) use self::program::WeakMesh;
 use self::start::Start;
-use crate::{
-    blobs::{Blobs, Shelf},
-    config::{ClusterConfig, ConfigError},
-    discovery::{DirectoryHandle, NodeRecord, PublishError, Snapshot},
-    keys::{KeyRoller, catch_up},
-    link::LinkLayer,
-    membership::{
-        AdvertiseError, Claim, ClaimError, MembershipHandle, MembershipView, Seeds, advertise, bind_pair, claim,
-    },
-    program::{Programs, install},
-    security::{KeyError, Keys, Tls, TlsError},
-    session::{OpHandler, SessionsHandle},
-    stream::{Context, Endpoints, Fault, Opened, StreamError, local},
-    supervise::{ActorBook, Policy, SuperviseError, SupervisorHandle, Tasks},
-    wire::{OpenHead, limits},
-};
+use crate::blobs::Blobs;
+use crate::blobs::Shelf;
+use crate::config::ClusterConfig;
+use crate::config::ConfigError;
+use crate::discovery::DirectoryHandle;
+use crate::discovery::NodeRecord;
+use crate::discovery::PublishError;
+use crate::discovery::Snapshot;
+use crate::keys::KeyRoller;
+use crate::keys::catch_up;
+use crate::link::LinkLayer;
+use crate::membership::AdvertiseError;
+use crate::membership::Claim;
+use crate::membership::ClaimError;
+use crate::membership::MembershipHandle;
+use crate::membership::MembershipView;
+use crate::membership::Seeds;
+use crate::membership::advertise;
+use crate::membership::bind_pair;
+use crate::membership::claim;
+use crate::program::Programs;
+use crate::program::install;
+use crate::security::KeyError;
+use crate::security::Keys;
+use crate::security::Tls;
+use crate::security::TlsError;
+use crate::session::OpHandler;
+use crate::session::SessionsHandle;
+use crate::stream::Context;
+use crate::stream::Endpoints;
+use crate::stream::Fault;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::stream::local;
+use crate::supervise::ActorBook;
+use crate::supervise::Policy;
+use crate::supervise::SuperviseError;
+use crate::supervise::SupervisorHandle;
+use crate::supervise::Tasks;
+use crate::wire::OpenHead;
+use crate::wire::limits;
 
 /// Gossip of clusters with other names is not authentic here; the key tells clusters apart already.
 const CLUSTER: &str = "starling";

@@ -2,7 +2,8 @@
 //!
 //! Called where a name is not found, to finish the sentence. Bounds: [`LOOKED_AT`] names are looked at, [`TOLD`] told.
 
-use std::{collections::BTreeSet, fmt::Write};
+use std::collections::BTreeSet;
+use std::fmt::Write;
 
 /// Names that are compared; a larger cluster has more, and a hint is not worth more.
 const LOOKED_AT: usize = 512;

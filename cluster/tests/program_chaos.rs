@@ -5,28 +5,45 @@
 //! the number of deaths.
 #![allow(clippy::unwrap_used)] // the helpers of a test are test code
 
-use std::{
-    collections::BTreeMap,
-    path::Path,
-    sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use metrics::{Counter, Gauge, GaugeFn, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
-use starling_cluster::{
-    mesh::Mesh,
-    program::{
-        Actor, CallError, Endpoint, JoinConfig, Lifetime, Receiver, RemoteActor, Sender, ServedEndpoint, SpawnOptions,
-        TellError, current_call, emit,
-    },
-    security::ClusterKey,
-    stream::{Fault, FaultKind},
-    supervise::Restart,
-};
-use tokio::{task::JoinSet, time::timeout};
+use metrics::Counter;
+use metrics::Gauge;
+use metrics::GaugeFn;
+use metrics::Histogram;
+use metrics::Key;
+use metrics::KeyName;
+use metrics::Metadata;
+use metrics::Recorder;
+use metrics::SharedString;
+use metrics::Unit;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::program::Actor;
+use starling_cluster::program::CallError;
+use starling_cluster::program::Endpoint;
+use starling_cluster::program::JoinConfig;
+use starling_cluster::program::Lifetime;
+use starling_cluster::program::Receiver;
+use starling_cluster::program::RemoteActor;
+use starling_cluster::program::Sender;
+use starling_cluster::program::ServedEndpoint;
+use starling_cluster::program::SpawnOptions;
+use starling_cluster::program::TellError;
+use starling_cluster::program::current_call;
+use starling_cluster::program::emit;
+use starling_cluster::security::ClusterKey;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::supervise::Restart;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 /// Longest wait for any state.
 const PATIENCE: Duration = Duration::from_secs(90);

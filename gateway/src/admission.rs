@@ -4,22 +4,22 @@
 //! its drop, wherever that happens, gives the permit back and counts the outcome. A ticket dropped
 //! without a verdict is a client that left.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Instant,
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use tokio::sync::watch;
 
-use crate::{
-    Limits,
-    error::HttpFault,
-    metrics::{GatewayMetrics, Outcome, Route},
-    quota::{Quota, Reservation, Resource, Tenant},
-};
+use crate::Limits;
+use crate::error::HttpFault;
+use crate::metrics::GatewayMetrics;
+use crate::metrics::Outcome;
+use crate::metrics::Route;
+use crate::quota::Quota;
+use crate::quota::Reservation;
+use crate::quota::Resource;
+use crate::quota::Tenant;
 
 /// Per-request memory exempt from the budget, so that small requests are served even when large ones exhaust it.
 const BYTES_PER_PERMIT: usize = 16 << 10;

@@ -1,11 +1,13 @@
 //! The API keys that a gateway accepts, replaceable while it serves.
 
-use std::{collections::HashMap, sync::Arc};
+use std::collections::HashMap;
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use serde::Deserialize;
 
-use crate::{ApiKey, ConfigError};
+use crate::ApiKey;
+use crate::ConfigError;
 
 /// A shared set of API keys; clones observe [`ApiKeys::replace`]. An empty set disables authentication.
 #[derive(Debug, Clone, Default, Deserialize)]

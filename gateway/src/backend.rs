@@ -1,16 +1,24 @@
 //! The cluster, as the gateway sees it.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{future::BoxFuture, stream::BoxStream};
-use starling_actors::{
-    client::{Baggage, BatchPart, Slip},
-    engine::{ModelCard, TokenizerBundle},
-    generate::{GenerateError, GenerateFrame, GenerateSpec, ServedModel},
-    route::{budget::Standing, wishes::Wishes},
-};
-use starling_ids::{ModelId, RequestId};
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use starling_actors::client::Baggage;
+use starling_actors::client::BatchPart;
+use starling_actors::client::Slip;
+use starling_actors::engine::ModelCard;
+use starling_actors::engine::TokenizerBundle;
+use starling_actors::generate::GenerateError;
+use starling_actors::generate::GenerateFrame;
+use starling_actors::generate::GenerateSpec;
+use starling_actors::generate::ServedModel;
+use starling_actors::route::budget::Standing;
+use starling_actors::route::wishes::Wishes;
+use starling_ids::ModelId;
+use starling_ids::RequestId;
 
 use crate::caller::Who;
 

@@ -8,31 +8,33 @@
 //! Concurrency follows slow start: an accepted call permits [`SLOW_START_GROWTH`] more and a finished call one more. A rejection
 //! stops growth until an exponential backoff expires.
 
-use std::{
-    collections::VecDeque,
-    ops::Range,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Duration;
 
-use futures::{
-    StreamExt, TryFutureExt, TryStreamExt,
-    stream::{self, BoxStream},
-};
-use starling_actors::{
-    client::BatchPart,
-    generate::{GenerateError, GenerateFrame, NO_DEADLINE},
-};
-use tokio::time::{Instant, Sleep, sleep};
+use futures::StreamExt;
+use futures::TryFutureExt;
+use futures::TryStreamExt;
+use futures::stream::BoxStream;
+use futures::stream;
+use starling_actors::client::BatchPart;
+use starling_actors::generate::GenerateError;
+use starling_actors::generate::GenerateFrame;
+use starling_actors::generate::NO_DEADLINE;
+use tokio::time::Instant;
+use tokio::time::Sleep;
+use tokio::time::sleep;
 
-use crate::{
-    Backend, Call,
-    error::Fault,
-    read_ahead::{BufferBudget, ReadAhead},
-    text::FrameFault,
-};
+use crate::Backend;
+use crate::Call;
+use crate::error::Fault;
+use crate::read_ahead::BufferBudget;
+use crate::read_ahead::ReadAhead;
+use crate::text::FrameFault;
 
 const SLOW_START_GROWTH: usize = 4;
 /// Sequences that one request may have in flight regardless of spare capacity.

@@ -5,9 +5,11 @@
 
 use hyper::HeaderMap;
 use serde::Deserialize;
-use sha2::{Digest, Sha256};
+use sha2::Digest;
+use sha2::Sha256;
 
-use crate::{error::HttpFault, openai::validate::ValidateError};
+use crate::error::HttpFault;
+use crate::openai::validate::ValidateError;
 
 /// The header that says how urgent a request is; the field `priority` of the body goes before it.
 pub(crate) const PRIORITY: &str = "x-starling-priority";

@@ -1,30 +1,35 @@
 //! `POST /v1/chat/completions`.
 
-use starling_actors::engine::{Guide, ModelCard};
+use starling_actors::engine::Guide;
+use starling_actors::engine::ModelCard;
 
-use crate::{
-    ParserChoice, RequestLimits,
-    admission::Ticket,
-    context::{App, unix_s},
-    dispatch::ApiRequest,
-    error::Fault,
-    metrics::Route,
-    openai::{
-        guide::Asked,
-        request::{ChatRequest, Params},
-        response::Shape,
-        tools::{Forced, Tools},
-        validate::{self, PromptOrigin, ValidateError},
-    },
-    prompt::{Conversation, EncodeOptions, PromptError, forced},
-    respond::PreprocessedRequest,
-    text::{
-        MessageRules,
-        reasoning::ReasoningRules,
-        tools::{ToolFormat, ToolRules},
-    },
-    version_affinity::ConversationKey,
-};
+use crate::ParserChoice;
+use crate::RequestLimits;
+use crate::admission::Ticket;
+use crate::context::App;
+use crate::context::unix_s;
+use crate::dispatch::ApiRequest;
+use crate::error::Fault;
+use crate::metrics::Route;
+use crate::openai::guide::Asked;
+use crate::openai::request::ChatRequest;
+use crate::openai::request::Params;
+use crate::openai::response::Shape;
+use crate::openai::tools::Forced;
+use crate::openai::tools::Tools;
+use crate::openai::validate::PromptOrigin;
+use crate::openai::validate::ValidateError;
+use crate::openai::validate;
+use crate::prompt::Conversation;
+use crate::prompt::EncodeOptions;
+use crate::prompt::PromptError;
+use crate::prompt::forced;
+use crate::respond::PreprocessedRequest;
+use crate::text::MessageRules;
+use crate::text::reasoning::ReasoningRules;
+use crate::text::tools::ToolFormat;
+use crate::text::tools::ToolRules;
+use crate::version_affinity::ConversationKey;
 
 const ORIGIN: PromptOrigin = PromptOrigin { param: "messages" };
 

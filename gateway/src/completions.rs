@@ -3,24 +3,25 @@
 use starling_actors::engine::ModelCard;
 use starling_ids::TokenId;
 
-use crate::{
-    RequestLimits,
-    admission::Ticket,
-    context::App,
-    dispatch::ApiRequest,
-    error::Fault,
-    metrics::Route,
-    openai::{
-        json,
-        request::{CompletionRequest, Params, PromptInput},
-        response::Shape,
-        validate::{self, PromptOrigin, ValidateError},
-    },
-    prompt::{EncodeOptions, PromptModel},
-    respond::PreprocessedRequest,
-    text::MessageRules,
-    version_affinity::ConversationKey,
-};
+use crate::RequestLimits;
+use crate::admission::Ticket;
+use crate::context::App;
+use crate::dispatch::ApiRequest;
+use crate::error::Fault;
+use crate::metrics::Route;
+use crate::openai::json;
+use crate::openai::request::CompletionRequest;
+use crate::openai::request::Params;
+use crate::openai::request::PromptInput;
+use crate::openai::response::Shape;
+use crate::openai::validate::PromptOrigin;
+use crate::openai::validate::ValidateError;
+use crate::openai::validate;
+use crate::prompt::EncodeOptions;
+use crate::prompt::PromptModel;
+use crate::respond::PreprocessedRequest;
+use crate::text::MessageRules;
+use crate::version_affinity::ConversationKey;
 
 const ORIGIN: PromptOrigin = PromptOrigin { param: "prompt" };
 

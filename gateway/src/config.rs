@@ -1,20 +1,20 @@
 //! Every setting of the gateway, with its unit and bounds.
 
-use std::{
-    net::{Ipv4Addr, SocketAddr},
-    str::FromStr,
-    time::Duration,
-};
+use std::net::Ipv4Addr;
+use std::net::SocketAddr;
+use std::str::FromStr;
+use std::time::Duration;
 
 use hyper::header::HeaderName;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use thiserror::Error;
 
-use crate::{
-    Limits,
-    api_keys::{self, ApiKeys},
-    text::{reasoning::ReasoningFormat, tools::ToolFormat},
-};
+use crate::Limits;
+use crate::api_keys::ApiKeys;
+use crate::api_keys;
+use crate::text::reasoning::ReasoningFormat;
+use crate::text::tools::ToolFormat;
 
 /// Settings of one gateway. [`GatewayConfig::validate`] checks the bounds.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

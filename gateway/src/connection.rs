@@ -8,38 +8,43 @@ mod request_body;
 mod table;
 mod write_timeout;
 
-use std::{
-    io,
-    net::SocketAddr,
-    pin::pin,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use axum::{Router, body::Body};
-use hyper::{
-    Request, Response, StatusCode, Version,
-    body::Incoming,
-    header::{CONNECTION, HeaderValue},
-    service::service_fn,
-};
-use hyper_util::{
-    rt::{TokioIo, TokioTimer},
-    server::conn::auto::Builder,
-};
+use axum::Router;
+use axum::body::Body;
+use hyper::Request;
+use hyper::Response;
+use hyper::StatusCode;
+use hyper::Version;
+use hyper::body::Incoming;
+use hyper::header::CONNECTION;
+use hyper::header::HeaderValue;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use hyper_util::rt::TokioTimer;
+use hyper_util::server::conn::auto::Builder;
 use rustix::io::Errno;
-use tokio::{
-    net::{TcpListener, TcpSocket, TcpStream},
-    sync::watch,
-    task::JoinSet,
-};
+use tokio::net::TcpListener;
+use tokio::net::TcpSocket;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
 use crate::Limits;
 use request_body::RequestBody;
+use table::Connection;
+use table::ConnectionTable;
 pub(crate) use table::OpenRequest;
-use table::{Connection, ConnectionTable, Registration};
-use write_timeout::{MonitoredBody, StreamExecutor, with_write_timeout};
+use table::Registration;
+use write_timeout::MonitoredBody;
+use write_timeout::StreamExecutor;
+use write_timeout::with_write_timeout;
 
 /// Deep enough that a burst of connections does not make the kernel drop other clients' handshakes.
 const LISTEN_BACKLOG: u32 = 4096;

@@ -6,25 +6,27 @@
 
 use std::sync::Arc;
 
-use axum::{
-    Router,
-    extract::{Path, State},
-    response::{IntoResponse, Response},
-    routing::get,
-};
-use hyper::{
-    HeaderMap,
-    header::{CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS},
-};
+use axum::Router;
+use axum::extract::Path;
+use axum::extract::State;
+use axum::response::IntoResponse;
+use axum::response::Response;
+use axum::routing::get;
+use hyper::HeaderMap;
+use hyper::header::CACHE_CONTROL;
+use hyper::header::CONTENT_SECURITY_POLICY;
+use hyper::header::CONTENT_TYPE;
+use hyper::header::HeaderName;
+use hyper::header::HeaderValue;
+use hyper::header::X_CONTENT_TYPE_OPTIONS;
 
-use crate::{
-    backend::View,
-    caller::Scope,
-    context::App,
-    error::{Fault, HttpFault},
-    metrics::Route,
-    reply,
-};
+use crate::backend::View;
+use crate::caller::Scope;
+use crate::context::App;
+use crate::error::Fault;
+use crate::error::HttpFault;
+use crate::metrics::Route;
+use crate::reply;
 
 /// Views of the cluster made at one time; further ones wait.
 pub(crate) const VIEWS_AT_ONCE: usize = 4;

@@ -1,34 +1,45 @@
 //! What all handlers share, and what one request brings along in its head and body.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
-};
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
+use std::time::SystemTime;
+use std::time::UNIX_EPOCH;
 
 use axum::body::Body;
 use bytes::BytesMut;
 use http_body_util::BodyExt;
-use hyper::{
-    HeaderMap, Request,
-    body::Body as _,
-    header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue},
-};
-use starling_actors::{client::Baggage, engine::ModelCard, generate::GenerateError};
-use starling_ids::{ModelId, RequestId};
+use hyper::HeaderMap;
+use hyper::Request;
+use hyper::body::Body as _;
+use hyper::header::AUTHORIZATION;
+use hyper::header::CONTENT_ENCODING;
+use hyper::header::CONTENT_TYPE;
+use hyper::header::HeaderValue;
+use starling_actors::client::Baggage;
+use starling_actors::engine::ModelCard;
+use starling_actors::generate::GenerateError;
+use starling_ids::ModelId;
+use starling_ids::RequestId;
 use tokio::sync::Semaphore;
 
-use crate::{
-    Backend, GatewayConfig,
-    admission::{Admission, Ticket},
-    caller::Caller,
-    connection::OpenRequest,
-    error::{Fault, HttpFault},
-    manner::Manner,
-    pool::TokenizerPool,
-    prompt::PromptModels,
-    quota::{Quota, Tenant},
-    version_affinity::VersionAffinity,
-};
+use crate::Backend;
+use crate::GatewayConfig;
+use crate::admission::Admission;
+use crate::admission::Ticket;
+use crate::caller::Caller;
+use crate::connection::OpenRequest;
+use crate::error::Fault;
+use crate::error::HttpFault;
+use crate::manner::Manner;
+use crate::pool::TokenizerPool;
+use crate::prompt::PromptModels;
+use crate::quota::Quota;
+use crate::quota::Tenant;
+use crate::version_affinity::VersionAffinity;
 
 /// The header that names a request, in and out.
 pub(crate) const REQUEST_ID: &str = "x-request-id";

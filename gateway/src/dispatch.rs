@@ -5,30 +5,38 @@
 
 use std::sync::Arc;
 
-use axum::{Extension, body::Body, extract::State, response::Response};
+use axum::Extension;
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::Response;
 use bytes::Bytes;
-use hyper::{Request, header::HeaderValue};
-use starling_actors::{
-    engine::{ModelCard, ModelVersion},
-    generate::{GenerateError, ServedModel},
-    route::wishes::Wishes,
-};
+use hyper::Request;
+use hyper::header::HeaderValue;
+use starling_actors::engine::ModelCard;
+use starling_actors::engine::ModelVersion;
+use starling_actors::generate::GenerateError;
+use starling_actors::generate::ServedModel;
+use starling_actors::route::wishes::Wishes;
 use starling_ids::ModelId;
 
-use crate::{
-    RequestLimits,
-    admission::Ticket,
-    caller::{Who, header_priority},
-    context::{App, Names},
-    error::Fault,
-    manner::Manner,
-    metrics::Route,
-    openai::{request::Params, validate::ValidateError},
-    ratelimit, reply,
-    respond::{PreprocessedRequest, RequestMeta, respond},
-    run::RunFault,
-    version_affinity::ConversationKey,
-};
+use crate::RequestLimits;
+use crate::admission::Ticket;
+use crate::caller::Who;
+use crate::caller::header_priority;
+use crate::context::App;
+use crate::context::Names;
+use crate::error::Fault;
+use crate::manner::Manner;
+use crate::metrics::Route;
+use crate::openai::request::Params;
+use crate::openai::validate::ValidateError;
+use crate::ratelimit;
+use crate::reply;
+use crate::respond::PreprocessedRequest;
+use crate::respond::RequestMeta;
+use crate::respond::respond;
+use crate::run::RunFault;
+use crate::version_affinity::ConversationKey;
 
 /// The response header that names the model version.
 const MODEL_VERSION: &str = "x-starling-model-version";
@@ -179,7 +187,11 @@ async fn parse<R: ApiRequest>(app: &App, ticket: &mut Ticket, body: Bytes) -> Re
 
 /// Returns whether another model version might serve a request that failed with `fault`.
 fn is_version_specific(fault: &Fault) -> bool {
-    use GenerateError::{ContextLength, Invalid, Overloaded, Unavailable, WorkerLost};
+    use GenerateError::ContextLength;
+    use GenerateError::Invalid;
+    use GenerateError::Overloaded;
+    use GenerateError::Unavailable;
+    use GenerateError::WorkerLost;
     match fault {
         Fault::Validate(_) | Fault::Prompt(_) => true,
         Fault::Generate(error) => {

@@ -5,22 +5,23 @@
 
 use std::time::Duration;
 
-use axum::{body::Body, response::Response};
-use bytes::{Bytes, BytesMut};
-use hyper::{
-    StatusCode,
-    header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER},
-};
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use bytes::BytesMut;
+use hyper::StatusCode;
+use hyper::header::CONTENT_TYPE;
+use hyper::header::HeaderValue;
+use hyper::header::RETRY_AFTER;
 use starling_actors::generate::GenerateError;
 use thiserror::Error;
 
-use crate::{
-    manner::ADAPTER,
-    openai::{json, validate::ValidateError},
-    prompt::PromptError,
-    quota::QuotaError,
-    text::FrameFault,
-};
+use crate::manner::ADAPTER;
+use crate::openai::json;
+use crate::openai::validate::ValidateError;
+use crate::prompt::PromptError;
+use crate::quota::QuotaError;
+use crate::text::FrameFault;
 
 /// What HTTP itself got wrong, before a request was read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -265,7 +266,9 @@ pub(crate) fn json_response(status: StatusCode, body: Bytes) -> Response {
 
 #[cfg(test)]
 mod tests {
-    use starling_ids::{ModelId, NodeId, WorkerId};
+    use starling_ids::ModelId;
+    use starling_ids::NodeId;
+    use starling_ids::WorkerId;
 
     use super::*;
 

@@ -1,15 +1,17 @@
 //! Tokenizers, frames and a scripted cluster for the tests of this crate.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
+use std::sync::LazyLock;
 
-use starling_actors::{
-    engine::{FinishReason, SampledToken, TokenizerBundle},
-    generate::GenerateFrame,
-};
+use starling_actors::engine::FinishReason;
+use starling_actors::engine::SampledToken;
+use starling_actors::engine::TokenizerBundle;
+use starling_actors::generate::GenerateFrame;
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-use crate::text::{Decoding, table::char_of};
+use crate::text::Decoding;
+use crate::text::table::char_of;
 
 pub(crate) mod cluster;
 

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use crate::config::{ConfigError, within};
+use crate::config::ConfigError;
+use crate::config::within;
 
 /// Bounds on the connections, memory and CPU time that clients can consume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,13 +4,14 @@
 //! ignored: who pins a request must not believe that it was pinned.
 
 use hyper::HeaderMap;
-use starling_actors::route::wishes::{Selector, Wishes};
-use starling_ids::{NodeId, WorkerId};
+use starling_actors::route::wishes::Selector;
+use starling_actors::route::wishes::Wishes;
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
 
-use crate::{
-    caller::{Caller, Scope},
-    error::HttpFault,
-};
+use crate::caller::Caller;
+use crate::caller::Scope;
+use crate::error::HttpFault;
 
 /// Only this worker: `NODE/INDEX`.
 pub(crate) const WORKER: &str = "x-starling-worker";

@@ -2,7 +2,12 @@
 //!
 //! Labels come from closed sets: a client's text never becomes one.
 
-use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
+use metrics::Counter;
+use metrics::Gauge;
+use metrics::Histogram;
+use metrics::counter;
+use metrics::gauge;
+use metrics::histogram;
 use starling_ids::Metric;
 
 /// What was asked for.

@@ -1,22 +1,22 @@
 //! `GET /v1/models` and `GET /v1/models/{id}`, from what this node knows.
 
-use std::{cmp::Reverse, sync::Arc};
+use std::cmp::Reverse;
+use std::sync::Arc;
 
-use axum::{
-    extract::{Path, State, rejection::PathRejection},
-    response::Response,
-};
+use axum::extract::Path;
+use axum::extract::State;
+use axum::extract::rejection::PathRejection;
+use axum::response::Response;
 use bytes::BytesMut;
 use hyper::HeaderMap;
 use starling_actors::engine::ModelCard;
 
-use crate::{
-    context::{App, buffer},
-    error::Fault,
-    metrics::Route,
-    openai::json,
-    reply,
-};
+use crate::context::App;
+use crate::context::buffer;
+use crate::error::Fault;
+use crate::metrics::Route;
+use crate::openai::json;
+use crate::reply;
 
 /// All models that can be asked for now.
 pub(crate) async fn list(State(app): State<Arc<App>>, headers: HeaderMap) -> Response {

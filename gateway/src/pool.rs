@@ -3,15 +3,17 @@
 //! A job waits first for one of its tenant's slots and then, in FIFO order, for a thread. One tenant's backlog
 //! therefore never queues ahead of another tenant. The number of waiting jobs is bounded by the request permits.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::sync::Weak;
 
 use starling_actors::generate::GenerateError;
 use tokio::sync::Semaphore;
 
-use crate::{error::Fault, quota::Tenant};
+use crate::error::Fault;
+use crate::quota::Tenant;
 
 /// Jobs up to this size run on the calling task, because a thread handoff would cost more than the job.
 const INLINE_BYTES_MAX: usize = 8 * 1024;
@@ -70,7 +72,8 @@ impl TokenizerPool {
 
 #[cfg(test)]
 mod tests {
-    use std::{sync::mpsc, time::Duration};
+    use std::sync::mpsc;
+    use std::time::Duration;
 
     use super::*;
 

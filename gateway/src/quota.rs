@@ -3,10 +3,10 @@
 //! A tenant may hold a percentage of the capacity that the other tenants leave. At 50%, one greedy tenant gets half
 //! and two converge on a third each, so capacity remains for the next tenant without being partitioned in advance.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 use thiserror::Error;
 

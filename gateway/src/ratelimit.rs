@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use hyper::{HeaderMap, header::HeaderValue};
+use hyper::HeaderMap;
+use hyper::header::HeaderValue;
 use starling_actors::route::budget::Standing;
 
 /// Tokens per minute that the tenant may spend.

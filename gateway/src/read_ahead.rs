@@ -6,24 +6,30 @@
 //!
 //! Buffers are charged to a per-tenant [`Quota`]. A stream whose buffer outgrows the quota is cancelled.
 
-use std::{
-    collections::VecDeque,
-    future::poll_fn,
-    pin::Pin,
-    sync::{Arc, Mutex, Weak},
-    task::{Context, Poll, Waker, ready},
-    time::Duration,
-};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::Weak;
+use std::task::Context;
+use std::task::Poll;
+use std::task::Waker;
+use std::task::ready;
+use std::time::Duration;
 
-use futures::{Stream, StreamExt};
+use futures::Stream;
+use futures::StreamExt;
 use starling_actors::generate::GenerateError;
-use tokio::{task::JoinSet, time::timeout};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
-use crate::{
-    batch::{PartEvent, PartStream},
-    error::Fault,
-    quota::{Quota, Reservation, Tenant},
-};
+use crate::batch::PartEvent;
+use crate::batch::PartStream;
+use crate::error::Fault;
+use crate::quota::Quota;
+use crate::quota::Reservation;
+use crate::quota::Tenant;
 
 /// How often the task checks whether the consumer lags.
 const TICK: Duration = Duration::from_millis(250);

@@ -1,20 +1,23 @@
 //! A reply as one document, whose ticket is kept until the body is gone.
 
-use std::{
-    convert::Infallible,
-    pin::Pin,
-    task::{Context, Poll},
-};
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::Context;
+use std::task::Poll;
 
-use axum::{body::Body, response::Response};
+use axum::body::Body;
+use axum::response::Response;
 use bytes::Bytes;
-use hyper::{
-    StatusCode,
-    body::{Frame, SizeHint},
-    header::{CONTENT_TYPE, HeaderValue},
-};
+use hyper::StatusCode;
+use hyper::body::Frame;
+use hyper::body::SizeHint;
+use hyper::header::CONTENT_TYPE;
+use hyper::header::HeaderValue;
 
-use crate::{admission::Ticket, error::Fault, metrics::Outcome, quota::Reservation};
+use crate::admission::Ticket;
+use crate::error::Fault;
+use crate::metrics::Outcome;
+use crate::quota::Reservation;
 
 /// A document and the ticket of its request.
 struct TicketBody {

@@ -5,24 +5,31 @@ use std::sync::Arc;
 use axum::response::Response;
 use bytes::BytesMut;
 use hyper::header::HeaderValue;
-use starling_actors::{engine::ModelCard, generate::GenerateSpec};
+use starling_actors::engine::ModelCard;
+use starling_actors::generate::GenerateSpec;
 
-use crate::{
-    admission::Ticket,
-    caller::Who,
-    context::{App, Names, unix_s},
-    manner::{Manner, RECEIPT},
-    openai::{
-        request::{Delivery, Params},
-        response::{ReplyHead, ReplyWriter, Shape},
-        validate::PromptOrigin,
-    },
-    prompt::PromptModel,
-    reply,
-    run::{Collected, Run, RunFault, Start},
-    sse,
-    text::{MessageRules, TextRules},
-};
+use crate::admission::Ticket;
+use crate::caller::Who;
+use crate::context::App;
+use crate::context::Names;
+use crate::context::unix_s;
+use crate::manner::Manner;
+use crate::manner::RECEIPT;
+use crate::openai::request::Delivery;
+use crate::openai::request::Params;
+use crate::openai::response::ReplyHead;
+use crate::openai::response::ReplyWriter;
+use crate::openai::response::Shape;
+use crate::openai::validate::PromptOrigin;
+use crate::prompt::PromptModel;
+use crate::reply;
+use crate::run::Collected;
+use crate::run::Run;
+use crate::run::RunFault;
+use crate::run::Start;
+use crate::sse;
+use crate::text::MessageRules;
+use crate::text::TextRules;
 
 /// Roughly how much faster a byte is serialized than tokenized; scales the size of a tokenizer pool job.
 const SERIALIZE_SPEEDUP: usize = 32;

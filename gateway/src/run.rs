@@ -3,37 +3,40 @@
 //! Dropping a [`Run`] drops the streams, which cancels the work: a handler or a body that goes away because
 //! its client left needs no other signal. The ticket tells afterwards that nobody had settled it.
 
-use std::{
-    future::poll_fn,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::{Duration, Instant},
-};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_actors::{
-    client::{BatchPart, Slip},
-    generate::{GenerateError, GenerateSpec, NO_DEADLINE},
-};
+use starling_actors::client::BatchPart;
+use starling_actors::client::Slip;
+use starling_actors::generate::GenerateError;
+use starling_actors::generate::GenerateSpec;
+use starling_actors::generate::NO_DEADLINE;
 use tokio::time::Sleep;
 
-use crate::{
-    Call,
-    admission::Ticket,
-    batch::Batch,
-    caller::Who,
-    context::{App, Names},
-    error::Fault,
-    manner::Manner,
-    metrics::Outcome,
-    openai::{
-        guide,
-        response::buffered_bytes,
-        validate::{PromptOrigin, name_field},
-    },
-    read_ahead::BufferBudget,
-    text::{Answers, Piece, TextRules, Transcript, Usage},
-};
+use crate::Call;
+use crate::admission::Ticket;
+use crate::batch::Batch;
+use crate::caller::Who;
+use crate::context::App;
+use crate::context::Names;
+use crate::error::Fault;
+use crate::manner::Manner;
+use crate::metrics::Outcome;
+use crate::openai::guide;
+use crate::openai::response::buffered_bytes;
+use crate::openai::validate::PromptOrigin;
+use crate::openai::validate::name_field;
+use crate::read_ahead::BufferBudget;
+use crate::text::Answers;
+use crate::text::Piece;
+use crate::text::TextRules;
+use crate::text::Transcript;
+use crate::text::Usage;
 
 /// One prompt and its answers.
 struct Part {

@@ -3,39 +3,53 @@
 //! On shutdown the gateway stops admitting (503) and goes on listening until the requests that are here have
 //! ended or the drain time is over; only then are connections closed.
 
-use std::{future::Future, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::future::Future;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use axum::{
-    Router,
-    body::Body,
-    extract::State,
-    middleware::{self, Next},
-    response::{IntoResponse, Response},
-    routing::{get, post},
-};
-use hyper::{
-    Request, StatusCode,
-    header::{CONTENT_TYPE, HeaderValue},
-};
+use axum::Router;
+use axum::body::Body;
+use axum::extract::State;
+use axum::middleware::Next;
+use axum::middleware;
+use axum::response::IntoResponse;
+use axum::response::Response;
+use axum::routing::get;
+use axum::routing::post;
+use hyper::Request;
+use hyper::StatusCode;
+use hyper::header::CONTENT_TYPE;
+use hyper::header::HeaderValue;
 use thiserror::Error;
-use tokio::{net::TcpListener, sync::Semaphore};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 
-use crate::{
-    Backend, ConfigError, GatewayConfig, Readiness,
-    admission::Admission,
-    connection::{self, Connections},
-    console,
-    context::{App, Names, REQUEST_ID},
-    dispatch,
-    error::{Fault, HttpFault},
-    metrics::Route,
-    models,
-    openai::request::{ChatRequest, CompletionRequest},
-    pool::TokenizerPool,
-    prompt::{PromptModels, template::TemplateLimits},
-    quota::{Quota, Resource},
-    reply,
-};
+use crate::Backend;
+use crate::ConfigError;
+use crate::GatewayConfig;
+use crate::Readiness;
+use crate::admission::Admission;
+use crate::connection::Connections;
+use crate::connection;
+use crate::console;
+use crate::context::App;
+use crate::context::Names;
+use crate::context::REQUEST_ID;
+use crate::dispatch;
+use crate::error::Fault;
+use crate::error::HttpFault;
+use crate::metrics::Route;
+use crate::models;
+use crate::openai::request::ChatRequest;
+use crate::openai::request::CompletionRequest;
+use crate::pool::TokenizerPool;
+use crate::prompt::PromptModels;
+use crate::prompt::template::TemplateLimits;
+use crate::quota::Quota;
+use crate::quota::Resource;
+use crate::reply;
 
 /// Writes the text of `/metrics`.
 pub type MetricsRender = Arc<dyn Fn() -> String + Send + Sync>;

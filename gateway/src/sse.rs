@@ -3,27 +3,32 @@
 //! Whatever frames are there go out in one write; nothing waits for more. A stream ends with `[DONE]`, or with one
 //! error event; the HTTP body is well formed in both cases. Silence is broken by comments.
 
-use std::{
-    convert::Infallible,
-    pin::Pin,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Duration;
 
-use axum::{body::Body, response::Response};
-use bytes::{Bytes, BytesMut};
-use hyper::{
-    body::Frame,
-    header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue},
-};
-use tokio::time::{Instant, Sleep};
+use axum::body::Body;
+use axum::response::Response;
+use bytes::Bytes;
+use bytes::BytesMut;
+use hyper::body::Frame;
+use hyper::header::CACHE_CONTROL;
+use hyper::header::CONTENT_TYPE;
+use hyper::header::HeaderValue;
+use tokio::time::Instant;
+use tokio::time::Sleep;
 
 use starling_actors::route::receipt::CANDIDATES_MAX;
 
-use crate::{
-    context::buffer, error::Fault, manner::RECEIPT, metrics::Outcome, openai::response::ReplyWriter, run::Run,
-    text::Piece,
-};
+use crate::context::buffer;
+use crate::error::Fault;
+use crate::manner::RECEIPT;
+use crate::metrics::Outcome;
+use crate::openai::response::ReplyWriter;
+use crate::run::Run;
+use crate::text::Piece;
 
 /// A write is closed at this size; what is left goes into the next.
 const WRITE_BYTES_MAX: usize = 32 * 1024;

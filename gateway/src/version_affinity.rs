@@ -6,13 +6,14 @@
 //! Unrelated requests can have the same first turn, such as a few-shot preamble. Once a prefix has been continued too
 //! often to be one conversation, its requests are hashed by their full content, so they cannot overload one version.
 
-use std::{
-    collections::HashMap,
-    hash::{Hash, Hasher},
-};
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::hash::Hasher;
 
 use serde_json::Value;
-use starling_actors::{engine::ModelVersion, generate::ServedModel, route::versions};
+use starling_actors::engine::ModelVersion;
+use starling_actors::generate::ServedModel;
+use starling_actors::route::versions;
 use twox_hash::XxHash3_64;
 
 /// Entries in each of the table's two generations.

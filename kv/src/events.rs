@@ -5,8 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{BlockHash, Incarnation, WorkerId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 
 use crate::index::Tier;
 

@@ -8,10 +8,13 @@
 mod sixteen;
 pub(crate) mod xxh3;
 
-use std::hash::{BuildHasherDefault, Hasher};
+use std::hash::BuildHasherDefault;
+use std::hash::Hasher;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{BlockHash, TokenId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 use twox_hash::XxHash3_128;
 
 /// What must be equal before two prompts may share a block: model, tokenizer, adapter, tenant salt.

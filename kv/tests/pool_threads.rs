@@ -7,10 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use loom::{
-    sync::{Arc, Notify},
-    thread,
-};
+use loom::sync::Arc;
+use loom::sync::Notify;
+use loom::thread;
 use starling_kv::pool::BlockSlot;
 
 #[path = "../src/pool/returns.rs"]
@@ -20,10 +19,10 @@ mod returns;
 mod sync {
     pub(crate) use std::sync::PoisonError;
 
-    pub(crate) use loom::sync::{
-        Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
-    };
+    pub(crate) use loom::sync::Mutex;
+    pub(crate) use loom::sync::MutexGuard;
+    pub(crate) use loom::sync::atomic::AtomicBool;
+    pub(crate) use loom::sync::atomic::Ordering;
 }
 
 use returns::ReturnBin;

@@ -3,26 +3,34 @@
 //! Turns flags into traffic, a setup and a list of runs; prints a table, writes JSON and a picture. The runs are
 //! [`starling_replay`]'s. Never: opens a socket, reads the data folder.
 
-use std::{
-    io::IsTerminal,
-    path::{Path, PathBuf},
-    str::FromStr,
-    time::{Duration, Instant},
-};
+use std::io::IsTerminal;
+use std::path::Path;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+use std::time::Instant;
 
-use clap::{Args, Subcommand};
+use clap::Args;
+use clap::Subcommand;
 use serde::Serialize;
 use starling_actors::route::policy::PolicyName;
-use starling_replay::{
-    plot::svg,
-    report::{Quantiles, Slo},
-    setup::{Faults, Setup},
-    sweep::{Pace, Point, Sweep},
-    trace::{Asked, mooncake},
-    workload::{Agents, Sessions, agents, sessions},
-};
+use starling_replay::plot::svg;
+use starling_replay::report::Quantiles;
+use starling_replay::report::Slo;
+use starling_replay::setup::Faults;
+use starling_replay::setup::Setup;
+use starling_replay::sweep::Pace;
+use starling_replay::sweep::Point;
+use starling_replay::sweep::Sweep;
+use starling_replay::trace::Asked;
+use starling_replay::trace::mooncake;
+use starling_replay::workload::Agents;
+use starling_replay::workload::Sessions;
+use starling_replay::workload::agents;
+use starling_replay::workload::sessions;
 
-use super::{Failure, table};
+use super::Failure;
+use super::table;
 use crate::config::timing::timing;
 
 const EXAMPLES: &str = "\

@@ -1,18 +1,23 @@
 //! `starling chat`: talk to the model in the terminal, through the gateway like any client.
 
-use std::{
-    io::{IsTerminal, Write},
-    path::PathBuf,
-    time::{Duration, Instant},
-};
+use std::io::IsTerminal;
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::time::Instant;
 
 use clap::Args;
 use futures::StreamExt;
-use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
+use reqwest::header::AUTHORIZATION;
+use reqwest::header::HeaderMap;
+use reqwest::header::HeaderValue;
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 
-use super::{Failure, inspect::local_node, sse::EventLines};
+use super::Failure;
+use super::inspect::local_node;
+use super::sse::EventLines;
 
 const EXAMPLES: &str = "\
 Examples:

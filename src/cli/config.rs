@@ -3,8 +3,12 @@
 use clap::Args;
 use serde::Serialize;
 
-use super::{Failure, flags::NodeFlags, inspect::print_json, table};
-use crate::config::{Config, settings::SETTINGS};
+use super::Failure;
+use super::flags::NodeFlags;
+use super::inspect::print_json;
+use super::table;
+use crate::config::Config;
+use crate::config::settings::SETTINGS;
 
 const EXAMPLES: &str = "\
 Examples:

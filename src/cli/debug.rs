@@ -1,8 +1,10 @@
 //! `starling debug`: faults on request, to watch the supervision work.
 
-use clap::{Args, Subcommand};
+use clap::Args;
+use clap::Subcommand;
 
-use super::{Failure, inspect::Inspect};
+use super::Failure;
+use super::inspect::Inspect;
 use crate::control::op;
 
 /// Cause faults on purpose.

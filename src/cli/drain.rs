@@ -1,13 +1,13 @@
 //! `starling drain`: a worker takes nothing new and what runs there goes on elsewhere.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
 use clap::Args;
 
-use super::{
-    Failure,
-    inspect::{Inspect, print_json},
-};
+use super::Failure;
+use super::inspect::Inspect;
+use super::inspect::print_json;
 use crate::control::op;
 
 const EXAMPLES: &str = "\

@@ -3,11 +3,10 @@
 use clap::Args;
 
 use super::Failure;
-use crate::{
-    config::{Config, DEFAULT_MODEL},
-    model,
-    progress::LoadProgress,
-};
+use crate::config::Config;
+use crate::config::DEFAULT_MODEL;
+use crate::model;
+use crate::progress::LoadProgress;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -2,9 +2,16 @@
 
 use std::path::PathBuf;
 
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
+use clap::Arg;
+use clap::ArgAction;
+use clap::ArgMatches;
+use clap::Args;
+use clap::Command;
+use clap::FromArgMatches;
+use clap::value_parser;
 
-use crate::config::settings::{SETTINGS, Setting};
+use crate::config::settings::SETTINGS;
+use crate::config::settings::Setting;
 
 /// What was said on the command line, as (setting, text). `JOIN` picks which verb's defaults the help shows.
 #[derive(Debug, Default)]

@@ -1,12 +1,16 @@
 //! What the inspection verbs share: finding a node and asking it one question.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use serde::de::DeserializeOwned;
 
-use super::{Failure, table};
-use crate::{config::variable, control, home};
+use super::Failure;
+use super::table;
+use crate::config::variable;
+use crate::control;
+use crate::home;
 
 /// How long a node gets to answer. Longer than the time it gives the other members.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);

@@ -2,7 +2,9 @@
 
 use clap::Args;
 
-use super::{Failure, flags::NodeFlags, up::serve};
+use super::Failure;
+use super::flags::NodeFlags;
+use super::up::serve;
 use crate::config::Config;
 
 const EXAMPLES: &str = "\

@@ -1,20 +1,23 @@
 //! `starling keys`: the cluster's secrets as files, and their roll through a running cluster.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
+use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use starling_cluster::security::{ClusterKey, KeyRing};
+use clap::Args;
+use clap::Subcommand;
+use starling_cluster::security::ClusterKey;
+use starling_cluster::security::KeyRing;
 
-use super::{
-    Failure,
-    inspect::{Inspect, local_node, print_json},
-    table,
-};
-use crate::{
-    config,
-    control::{KeysAsk, KeysTold, op},
-    home::KEY_FILE,
-};
+use super::Failure;
+use super::inspect::Inspect;
+use super::inspect::local_node;
+use super::inspect::print_json;
+use super::table;
+use crate::config;
+use crate::control::KeysAsk;
+use crate::control::KeysTold;
+use crate::control::op;
+use crate::home::KEY_FILE;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -3,12 +3,12 @@
 use clap::Args;
 use starling_actors::cache_report::CacheRow;
 
-use super::{
-    Failure,
-    inspect::{Inspect, print_json},
-    table,
-};
-use crate::control::{Caches, op};
+use super::Failure;
+use super::inspect::Inspect;
+use super::inspect::print_json;
+use super::table;
+use crate::control::Caches;
+use crate::control::op;
 
 const EXAMPLES: &str = "\
 Examples:

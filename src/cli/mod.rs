@@ -29,7 +29,8 @@ mod why;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::Parser;
+use clap::Subcommand;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -2,12 +2,12 @@
 
 use clap::Args;
 
-use super::{
-    Failure,
-    inspect::{Inspect, print_json},
-    table,
-};
-use crate::control::{NodeRow, op};
+use super::Failure;
+use super::inspect::Inspect;
+use super::inspect::print_json;
+use super::table;
+use crate::control::NodeRow;
+use crate::control::op;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -1,18 +1,17 @@
 //! `starling plan`: how many workers each model needs and what the planner does about it.
 
 use clap::Args;
-use starling_actors::{
-    plan::{Outlook, words::Figures},
-    planner::board::PlanRow,
-    route::split::Role,
-};
+use starling_actors::plan::Outlook;
+use starling_actors::plan::words::Figures;
+use starling_actors::planner::board::PlanRow;
+use starling_actors::route::split::Role;
 
-use super::{
-    Failure,
-    inspect::{Inspect, print_json},
-    table,
-};
-use crate::control::{Plans, op};
+use super::Failure;
+use super::inspect::Inspect;
+use super::inspect::print_json;
+use super::table;
+use crate::control::Plans;
+use crate::control::op;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -160,7 +159,11 @@ fn said(plan: &PlanRow) -> Vec<String> {
 mod tests {
     use std::time::Duration;
 
-    use starling_actors::plan::{Action, Decision, Fleet, Mode, fleet::Sides};
+    use starling_actors::plan::Action;
+    use starling_actors::plan::Decision;
+    use starling_actors::plan::Fleet;
+    use starling_actors::plan::Mode;
+    use starling_actors::plan::fleet::Sides;
 
     use super::*;
 

@@ -2,12 +2,13 @@
 
 use clap::Args;
 
-use super::{
-    Failure,
-    inspect::{Inspect, print_json},
-    table,
-};
-use crate::control::{RequestRow, Requests as Newest, op};
+use super::Failure;
+use super::inspect::Inspect;
+use super::inspect::print_json;
+use super::table;
+use crate::control::RequestRow;
+use crate::control::Requests as Newest;
+use crate::control::op;
 
 const EXAMPLES: &str = "\
 Examples:

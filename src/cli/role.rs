@@ -3,10 +3,9 @@
 use clap::Args;
 use starling_actors::route::split::Role;
 
-use super::{
-    Failure,
-    inspect::{Inspect, print_json},
-};
+use super::Failure;
+use super::inspect::Inspect;
+use super::inspect::print_json;
 use crate::control::op;
 
 const EXAMPLES: &str = "\

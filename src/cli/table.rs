@@ -1,11 +1,12 @@
 //! Prints rows as a table: ruled on a terminal, plain columns in a pipe.
 
-use std::{
-    collections::BTreeMap,
-    io::{IsTerminal, Write},
-};
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::io::Write;
 
-use comfy_table::{ContentArrangement, Table, presets};
+use comfy_table::ContentArrangement;
+use comfy_table::Table;
+use comfy_table::presets;
 
 /// A table with these columns.
 pub(super) fn table(columns: &[&str]) -> Table {

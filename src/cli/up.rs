@@ -2,12 +2,13 @@
 
 use clap::Args;
 
-use super::{Failure, flags::NodeFlags};
-use crate::{
-    config::Config,
-    node::{End, Node, StartError},
-    shutdown::Ending,
-};
+use super::Failure;
+use super::flags::NodeFlags;
+use crate::config::Config;
+use crate::node::End;
+use crate::node::Node;
+use crate::node::StartError;
+use crate::shutdown::Ending;
 
 const EXAMPLES: &str = "\
 Examples:

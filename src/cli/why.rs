@@ -1,18 +1,17 @@
 //! `starling why`: why a request went where it went, and what came of it.
 
 use clap::Args;
-use starling_actors::{
-    generate::KvSource,
-    route::receipt::{Lower, Receipt},
-};
+use starling_actors::generate::KvSource;
+use starling_actors::route::receipt::Lower;
+use starling_actors::route::receipt::Receipt;
 use starling_ids::RequestId;
 
-use super::{
-    Failure,
-    inspect::{Inspect, print_json},
-    table,
-};
-use crate::control::{Why as Found, op};
+use super::Failure;
+use super::inspect::Inspect;
+use super::inspect::print_json;
+use super::table;
+use crate::control::Why as Found;
+use crate::control::op;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -165,7 +164,9 @@ fn lower_line(worker: &str, lower: &Lower) -> String {
 #[cfg(test)]
 mod tests {
     use starling_actors::route::below::TierRates;
-    use starling_ids::{Incarnation, NodeId, WorkerId};
+    use starling_ids::Incarnation;
+    use starling_ids::NodeId;
+    use starling_ids::WorkerId;
 
     use super::*;
 

@@ -3,9 +3,11 @@
 //! Called by [`super::Config`] and `starling fetch`. Reads `HF_ENDPOINT`, `HF_HUB_CACHE`, `HF_HOME`, `HF_TOKEN`, `HF_TOKEN_PATH`,
 //! `HF_HUB_OFFLINE`, `HF_HUB_ETAG_TIMEOUT` and `HF_HUB_DOWNLOAD_TIMEOUT`. Never: shows a token; that is no setting.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
+use std::time::Duration;
 
-use crate::hub::{HubOptions, Token};
+use crate::hub::HubOptions;
+use crate::hub::Token;
 
 /// The hub's address.
 const ENDPOINT: &str = "https://huggingface.co";

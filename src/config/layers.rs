@@ -3,12 +3,15 @@
 //! Called by [`super::Config::load`]; pure: the caller reads the file and hands in the variables.
 //! Never: interprets a value; that is [`super::parse`], which can then say where a wrong one came from.
 
-use std::{collections::BTreeMap, fmt, path::PathBuf};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
 
-use super::{
-    ConfigError,
-    settings::{SETTINGS, Setting, setting, suggest},
-};
+use super::ConfigError;
+use super::settings::SETTINGS;
+use super::settings::Setting;
+use super::settings::setting;
+use super::settings::suggest;
 
 /// Where a value came from. Later ones win.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -10,29 +10,37 @@ mod parse;
 pub mod settings;
 pub(crate) mod timing;
 
-use std::{collections::BTreeMap, net::SocketAddr, path::PathBuf, time::Duration};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
 
-use starling_actors::{
-    planner::PlannerOptions,
-    route::{policy::PolicyConfig, queue::QueueConfig, split::Role, spread::SpreadRule},
-    tree::EngineManner,
-};
-use starling_engine::{
-    Activations, EngineKind, KernelChoice,
-    hub::HubModel,
-    sidecar::ServerOptions,
-    simulated::{Timing, faults::Fault},
-};
-use starling_gateway::{
-    Limits, ParserChoice,
-    text::{reasoning::ReasoningFormat, tools::ToolFormat},
-};
-use starling_ids::{ModelId, NodeId};
+use starling_actors::planner::PlannerOptions;
+use starling_actors::route::policy::PolicyConfig;
+use starling_actors::route::queue::QueueConfig;
+use starling_actors::route::split::Role;
+use starling_actors::route::spread::SpreadRule;
+use starling_actors::tree::EngineManner;
+use starling_engine::Activations;
+use starling_engine::EngineKind;
+use starling_engine::KernelChoice;
+use starling_engine::hub::HubModel;
+use starling_engine::sidecar::ServerOptions;
+use starling_engine::simulated::Timing;
+use starling_engine::simulated::faults::Fault;
+use starling_gateway::Limits;
+use starling_gateway::ParserChoice;
+use starling_gateway::text::reasoning::ReasoningFormat;
+use starling_gateway::text::tools::ToolFormat;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
 use starling_kv::transport::TransportKind;
 use thiserror::Error;
 
 use crate::hub::HubOptions;
-pub use layers::{Layered, Source, Value};
+pub use layers::Layered;
+pub use layers::Source;
+pub use layers::Value;
 
 /// The model that is served when nobody names one: small, fluent, Apache-2.0.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -382,7 +390,8 @@ fn base(name: &str, below_home: &str) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use starling_actors::{plan::Mode, planner::hook::Hook};
+    use starling_actors::plan::Mode;
+    use starling_actors::planner::hook::Hook;
 
     use super::*;
 

@@ -2,35 +2,45 @@
 //!
 //! Called by [`super::Config::from_layers`]. Pure, but for the look whether a program is there and the file of a timing.
 
-use std::{
-    collections::BTreeMap, net::SocketAddr, ops::RangeInclusive, os::unix::fs::PermissionsExt, path::PathBuf,
-    str::FromStr, time::Duration,
-};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
 
-use super::{
-    ConfigError, LogFormat, ModelSource, Roles,
-    layers::{Layered, Source, Value},
-    narrow,
-    settings::setting,
-};
-use starling_actors::{
-    plan::Rules,
-    planner::{PlannerOptions, hook::Hook},
-    route::{
-        policy::{PolicyConfig, PolicyError, Table},
-        queue::{Order, QueueConfig, rooms::Rooms},
-        spread::SpreadRule,
-    },
-    tree::EngineManner,
-};
-use starling_cluster::{discovery::LABEL_MAX, membership::Seeds};
-use starling_engine::{
-    Activations, EngineKind, KernelChoice,
-    sidecar::{Dialect, ServerOptions},
-    simulated::Timing,
-    stall::StallConfig,
-};
-use starling_gateway::{Limits, RequestLimits};
+use super::ConfigError;
+use super::LogFormat;
+use super::ModelSource;
+use super::Roles;
+use super::layers::Layered;
+use super::layers::Source;
+use super::layers::Value;
+use super::narrow;
+use super::settings::setting;
+use starling_actors::plan::Rules;
+use starling_actors::planner::PlannerOptions;
+use starling_actors::planner::hook::Hook;
+use starling_actors::route::policy::PolicyConfig;
+use starling_actors::route::policy::PolicyError;
+use starling_actors::route::policy::Table;
+use starling_actors::route::queue::Order;
+use starling_actors::route::queue::QueueConfig;
+use starling_actors::route::queue::rooms::Rooms;
+use starling_actors::route::spread::SpreadRule;
+use starling_actors::tree::EngineManner;
+use starling_cluster::discovery::LABEL_MAX;
+use starling_cluster::membership::Seeds;
+use starling_engine::Activations;
+use starling_engine::EngineKind;
+use starling_engine::KernelChoice;
+use starling_engine::sidecar::Dialect;
+use starling_engine::sidecar::ServerOptions;
+use starling_engine::simulated::Timing;
+use starling_engine::stall::StallConfig;
+use starling_gateway::Limits;
+use starling_gateway::RequestLimits;
 use starling_kv::transport::TransportKind;
 
 /// Reads typed values out of the layers.

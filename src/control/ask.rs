@@ -2,18 +2,16 @@
 //!
 //! Called by the inspection verbs.
 
-use std::{
-    net::SocketAddr,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
-use starling_cluster::{
-    link::ControlClient,
-    security::KeyRing,
-    stream::{Fault, FaultKind},
-};
+use starling_cluster::link::ControlClient;
+use starling_cluster::security::KeyRing;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
 use thiserror::Error;
 
 /// Why there is no answer, by who must act.

@@ -3,13 +3,15 @@
 //! Called by [`super::serve`]. Answers carry key ids alone; a key itself comes only with [`KeysAsk::Add`], inside TLS.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use starling_cluster::{
-    keys::{NodeRing, RollError, Rolled},
-    mesh::Mesh,
-    security::KeyRing,
-    stream::{Fault, FaultKind},
-};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_cluster::keys::NodeRing;
+use starling_cluster::keys::RollError;
+use starling_cluster::keys::Rolled;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::security::KeyRing;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
 
 /// What is asked.
 #[derive(Serialize, Deserialize)]
@@ -105,7 +107,8 @@ fn row(node: &NodeRing) -> KeyRow {
 
 #[cfg(test)]
 mod tests {
-    use starling_cluster::{keys::RingView, security::ClusterKey};
+    use starling_cluster::keys::RingView;
+    use starling_cluster::security::ClusterKey;
     use starling_ids::NodeId;
 
     use super::*;

@@ -8,9 +8,21 @@ mod rows;
 mod serve;
 mod view;
 
-pub use ask::{AskError, ask};
-pub use keys::{KeyRow, KeysAsk, KeysTold};
-pub use rows::{ActorRow, Caches, ClusterActors, InstanceRow, Missing, NodeRow, Plans, RequestRow, Requests, Why};
+pub use ask::AskError;
+pub use ask::ask;
+pub use keys::KeyRow;
+pub use keys::KeysAsk;
+pub use keys::KeysTold;
+pub use rows::ActorRow;
+pub use rows::Caches;
+pub use rows::ClusterActors;
+pub use rows::InstanceRow;
+pub use rows::Missing;
+pub use rows::NodeRow;
+pub use rows::Plans;
+pub use rows::RequestRow;
+pub use rows::Requests;
+pub use rows::Why;
 pub use serve::serve;
 pub(crate) use view::view;
 

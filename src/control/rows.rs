@@ -2,28 +2,30 @@
 //!
 //! They cross nodes as MessagePack and are printed as tables or JSON; fields are only ever appended.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling_actors::{
-    cache_report::CacheRow,
-    names,
-    planner::board::PlanRow,
-    route::{
-        catalog::{Catalog, MODEL_VERSION},
-        receipt::{Outcome, Receipt},
-        wishes::REVISION,
-    },
-};
-use starling_cluster::{
-    discovery::{Instance, InstanceKind, NodeView, Routable, Snapshot},
-    supervise,
-};
-use starling_ids::{ModelId, NodeId, WorkerId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_actors::cache_report::CacheRow;
+use starling_actors::names;
+use starling_actors::planner::board::PlanRow;
+use starling_actors::route::catalog::Catalog;
+use starling_actors::route::catalog::MODEL_VERSION;
+use starling_actors::route::receipt::Outcome;
+use starling_actors::route::receipt::Receipt;
+use starling_actors::route::wishes::REVISION;
+use starling_cluster::discovery::Instance;
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::discovery::NodeView;
+use starling_cluster::discovery::Routable;
+use starling_cluster::discovery::Snapshot;
+use starling_cluster::supervise;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
 
 /// One member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -306,9 +308,14 @@ mod tests {
 
     use starling_actors::route::catalog::Card;
     use starling_cluster::blobs::BlobDigest;
-    use starling_cluster::discovery::{Lifecycle, NodeRecord, NodeState};
-    use starling_engine::{Capabilities, EngineLimits, ModelCard};
-    use starling_ids::{EndpointName, Incarnation};
+    use starling_cluster::discovery::Lifecycle;
+    use starling_cluster::discovery::NodeRecord;
+    use starling_cluster::discovery::NodeState;
+    use starling_engine::Capabilities;
+    use starling_engine::EngineLimits;
+    use starling_engine::ModelCard;
+    use starling_ids::EndpointName;
+    use starling_ids::Incarnation;
     use starling_kv::hash::HashSeed;
 
     use super::*;

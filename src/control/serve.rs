@@ -3,33 +3,48 @@
 //! Called once at start. Bounds: asking members runs [`MEMBERS_AT_ONCE`] at a time, each within
 //! [`MEMBER_ANSWERS_WITHIN`]; who does not answer is named, not waited for.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, future::BoxFuture};
-use serde::{Serialize, de::DeserializeOwned};
-use starling_actors::{
-    cache_report::CacheRow,
-    client::ClusterClient,
-    names::{OP_CACHES, OP_DRAIN, OP_FAULT, OP_NEWEST, OP_PLAN, OP_RECEIPTS, OP_ROLE},
-    planner::board::PlanRow,
-    route::{receipt::Receipt, split::Role},
-};
-use starling_cluster::{
-    discovery::InstanceKind,
-    mesh::Mesh,
-    stream::{Fault, FaultKind},
-};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use starling_actors::cache_report::CacheRow;
+use starling_actors::client::ClusterClient;
+use starling_actors::names::OP_CACHES;
+use starling_actors::names::OP_DRAIN;
+use starling_actors::names::OP_FAULT;
+use starling_actors::names::OP_NEWEST;
+use starling_actors::names::OP_PLAN;
+use starling_actors::names::OP_RECEIPTS;
+use starling_actors::names::OP_ROLE;
+use starling_actors::planner::board::PlanRow;
+use starling_actors::route::receipt::Receipt;
+use starling_actors::route::split::Role;
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
 use starling_engine::simulated::faults::Fault as EngineFault;
-use starling_ids::{ModelId, NodeId};
+use starling_ids::ModelId;
+use starling_ids::NodeId;
 
-use super::{
-    op,
-    rows::{
-        ActorRow, Caches, ClusterActors, Missing, Plans, RequestRow, Requests, Why, actor_rows, instance_rows,
-        node_rows, request_row,
-    },
-};
+use super::op;
+use super::rows::ActorRow;
+use super::rows::Caches;
+use super::rows::ClusterActors;
+use super::rows::Missing;
+use super::rows::Plans;
+use super::rows::RequestRow;
+use super::rows::Requests;
+use super::rows::Why;
+use super::rows::actor_rows;
+use super::rows::instance_rows;
+use super::rows::node_rows;
+use super::rows::request_row;
 
 const MEMBERS_AT_ONCE: usize = 16;
 const MEMBER_ANSWERS_WITHIN: Duration = Duration::from_secs(2);

@@ -5,16 +5,18 @@
 use bytes::Bytes;
 use serde::Serialize;
 use starling_actors::route::catalog::Catalog;
-use starling_cluster::{
-    mesh::Mesh,
-    stream::{Fault, FaultKind},
-};
+use starling_cluster::mesh::Mesh;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
 use starling_gateway::View;
 
-use super::{
-    rows::{instance_rows, node_rows},
-    serve::{all_actors, caches, plans, requests, why},
-};
+use super::rows::instance_rows;
+use super::rows::node_rows;
+use super::serve::all_actors;
+use super::serve::caches;
+use super::serve::plans;
+use super::serve::requests;
+use super::serve::why;
 
 /// Decisions shown.
 const REQUESTS: u32 = 50;

@@ -6,14 +6,22 @@
 
 use std::time::Duration;
 
-use reqwest::{
-    Method, Response, StatusCode, Url,
-    header::{AUTHORIZATION, CONTENT_LENGTH, ETAG, HeaderMap, HeaderValue, LOCATION, RANGE},
-    redirect::Policy,
-};
+use reqwest::Method;
+use reqwest::Response;
+use reqwest::StatusCode;
+use reqwest::Url;
+use reqwest::header::AUTHORIZATION;
+use reqwest::header::CONTENT_LENGTH;
+use reqwest::header::ETAG;
+use reqwest::header::HeaderMap;
+use reqwest::header::HeaderValue;
+use reqwest::header::LOCATION;
+use reqwest::header::RANGE;
+use reqwest::redirect::Policy;
 use starling_engine::hub::HubModel;
 
-use super::{HubError, HubOptions};
+use super::HubError;
+use super::HubOptions;
 
 /// Addresses that one question may be sent on to.
 const REDIRECTS_MAX: usize = 10;

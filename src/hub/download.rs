@@ -3,22 +3,32 @@
 //! Called by [`super`]. A part that is there already is gone on with, whoever left it. Never: shows a snapshot a file that is not
 //! whole and right. One process fetches a file, the others wait for it: the lock is the one of the hub's own tools.
 
-use std::{
-    fs::{self, File, TryLockError},
-    io::{self, Read, Seek, SeekFrom, Write},
-    path::{Path, PathBuf},
-    sync::atomic::{AtomicU32, Ordering},
-    time::{Duration, Instant},
-};
+use std::fs::File;
+use std::fs::TryLockError;
+use std::fs;
+use std::io::Read;
+use std::io::Seek;
+use std::io::SeekFrom;
+use std::io::Write;
+use std::io;
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
 
-use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
-use reqwest::{StatusCode, header::CONTENT_RANGE};
+use aws_lc_rs::digest::Context;
+use aws_lc_rs::digest::SHA1_FOR_LEGACY_USE_ONLY;
+use aws_lc_rs::digest::SHA256;
+use reqwest::StatusCode;
+use reqwest::header::CONTENT_RANGE;
 
-use super::{
-    Fetch, HubError,
-    client::{Remote, plain},
-    io as failed,
-};
+use super::Fetch;
+use super::HubError;
+use super::client::Remote;
+use super::client::plain;
+use super::io as failed;
 
 /// Tries in a row that bring no byte.
 pub(super) const TRIES: u32 = 5;

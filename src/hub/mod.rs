@@ -11,17 +11,19 @@ mod download;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::BTreeSet,
-    fmt,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
 
-use starling_engine::hub::{HubFolder, HubModel, Known};
+use starling_engine::hub::HubFolder;
+use starling_engine::hub::HubModel;
+use starling_engine::hub::Known;
 use thiserror::Error;
 
-use self::client::{Client, Remote};
+use self::client::Client;
+use self::client::Remote;
 
 /// The small files, in the order in which they are fetched: what a tokenizer, a chat template and an engine's sizes are made of.
 const TEXTS: [&str; 5] =

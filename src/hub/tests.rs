@@ -1,19 +1,25 @@
 //! A server in the test plays the hub and the place where its large files lie.
 
-use std::{
-    collections::BTreeMap,
-    fs, io,
-    sync::{Arc, Mutex},
-};
+use std::collections::BTreeMap;
+use std::fs;
+use std::io;
+use std::sync::Arc;
+use std::sync::Mutex;
 
-use axum::{
-    body::{Body, Bytes},
-    extract::{Request, State},
-    http::{HeaderMap, Method, StatusCode, header},
-    response::{IntoResponse, Response},
-};
-use futures::{StreamExt, stream};
-use tokio::{net::TcpListener, task::JoinSet};
+use axum::body::Body;
+use axum::body::Bytes;
+use axum::extract::Request;
+use axum::extract::State;
+use axum::http::HeaderMap;
+use axum::http::Method;
+use axum::http::StatusCode;
+use axum::http::header;
+use axum::response::IntoResponse;
+use axum::response::Response;
+use futures::StreamExt;
+use futures::stream;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use super::*;
 

@@ -1,12 +1,15 @@
 //! Forty malformed requests: each gets a 4xx with the OpenAI envelope and the field's name, and the node lives.
 
-use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-};
+use serde_json::Value;
+use serde_json::json;
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
-use crate::harness::{Cluster, Node, ask, post};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::ask;
+use crate::harness::post;
 
 /// (what is wrong, the body, the field that the answer must name)
 fn chats(model: &str) -> Vec<(&'static str, Value, &'static str)> {

@@ -2,7 +2,11 @@
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, PATIENCE, ask, client, until};
+use crate::harness::Cluster;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::client;
+use crate::harness::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ded_05_models_are_listed_from_what_the_gateway_knows() {

@@ -3,7 +3,14 @@
 use futures::future::join_all;
 use serde_json::json;
 
-use crate::harness::{Cluster, Node, PATIENCE, ask, client, post, stream_from, until};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::client;
+use crate::harness::post;
+use crate::harness::stream_from;
+use crate::harness::until;
 
 /// A node with one fast simulated worker.
 pub(crate) async fn fast_node(cluster: &Cluster, flags: &[&str]) -> Node {

@@ -4,7 +4,12 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Node, PATIENCE, ask, client, until};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::client;
+use crate::harness::until;
 
 /// Tokens per minute: 10 a second, 150 at once.
 const BUDGET: f64 = 600.0;

@@ -4,18 +4,28 @@
 //! recover; one router and one aggregated worker are always healthy. Every output must equal that of the undisturbed
 //! cluster, and nothing may leak. `STARLING_CHAOS_SEED` and `STARLING_CHAOS_SECONDS` select the schedule and its length.
 
-use std::{
-    cell::Cell,
-    net::{TcpListener, UdpSocket},
-    time::{Duration, Instant},
-};
+use std::cell::Cell;
+use std::net::TcpListener;
+use std::net::UdpSocket;
+use std::time::Duration;
+use std::time::Instant;
 
 use futures::future::join_all;
-use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
 use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
+use tokio::time::timeout;
 
-use crate::harness::{Cluster, Events, Node, PATIENCE, ask_long, client, until};
+use crate::harness::Cluster;
+use crate::harness::Events;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask_long;
+use crate::harness::client;
+use crate::harness::until;
 
 const API_KEY: &str = "chaos-test-key";
 const CLIENTS: usize = 12;

@@ -1,11 +1,15 @@
 //! Nodes that leave, lose what they knew, freeze or come with another key, as real processes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use crate::{
-    harness::{Cluster, Node, PATIENCE, ask, ask_long, until},
-    net::figures::seconds,
-};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::ask_long;
+use crate::harness::until;
+use crate::net::figures::seconds;
 
 /// A worker with an HTTP server, for its metrics.
 async fn worker(cluster: &Cluster, name: &str, seed: &Node) -> Node {

@@ -1,8 +1,14 @@
 //! Faults of simulated engines on command, and what the cluster makes of them.
 
-use std::{process::Output, time::Duration};
+use std::process::Output;
+use std::time::Duration;
 
-use crate::harness::{Cluster, Node, PATIENCE, ask, ask_long, until};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::ask_long;
+use crate::harness::until;
 
 async fn fault(cluster: &Cluster, at: &Node, args: [&str; 2]) -> Output {
     let key = cluster.key();

@@ -1,15 +1,19 @@
 //! What a person sees: the page in a real browser, and `starling requests`.
 
-use std::{
-    path::Path,
-    process::Stdio,
-    time::{Duration, Instant},
-};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use std::time::Instant;
 
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::harness::{Cluster, Node, PATIENCE, ask, client, until};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::client;
+use crate::harness::until;
 
 fn browser() -> &'static str {
     let path = std::env::var_os("PATH").unwrap_or_default();

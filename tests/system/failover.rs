@@ -1,17 +1,23 @@
 //! The worker of running answers is killed: they go on elsewhere, and nobody can tell from what they say.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
 
 use futures::future::join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 
-use crate::harness::{Cluster, Events, Node, PATIENCE, ask, ask_long, model, until};
+use crate::harness::Cluster;
+use crate::harness::Events;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::ask_long;
+use crate::harness::model;
+use crate::harness::until;
 
 /// One answer of a request.
 #[derive(Debug, Default, Clone, PartialEq)]

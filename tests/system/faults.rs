@@ -1,11 +1,15 @@
 //! A worker is killed under load, started again, frozen and thawed.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use crate::{
-    harness::{Cluster, Node, PATIENCE, ask, ask_long, until},
-    net::figures::seconds,
-};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::ask_long;
+use crate::harness::until;
+use crate::net::figures::seconds;
 
 struct Three {
     cluster: Cluster,

@@ -1,21 +1,25 @@
 //! Starts real nodes, talks to them as a client does, and kills them when the test ends.
 
-use std::{
-    ffi::OsString,
-    path::{Path, PathBuf},
-    process::{Output, Stdio},
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
-};
+use std::ffi::OsString;
+use std::path::Path;
+use std::path::PathBuf;
+use std::process::Output;
+use std::process::Stdio;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
 
 use futures::StreamExt;
 use serde_json::Value;
 use starling::config::DEFAULT_MODEL;
 use starling_engine::hub::HubFolder;
-use tokio::{
-    io::{AsyncBufReadExt, BufReader},
-    process::{Child, ChildStdout, Command},
-};
+use tokio::io::AsyncBufReadExt;
+use tokio::io::BufReader;
+use tokio::process::Child;
+use tokio::process::ChildStdout;
+use tokio::process::Command;
 
 /// Longest wait for any single state, generous because machines are slow; bars are checked by their own figures.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);

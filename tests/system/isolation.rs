@@ -3,11 +3,20 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use serde_json::{Value, json};
-use tokio::{net::TcpStream, time::timeout};
+use rustix::process::Resource;
+use rustix::process::Rlimit;
+use rustix::process::getrlimit;
+use rustix::process::setrlimit;
+use serde_json::Value;
+use serde_json::json;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
-use crate::harness::{Cluster, Node, PATIENCE, client, until};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::client;
+use crate::harness::until;
 
 const ALICE: &str = "test-key-of-alice";
 const BOB: &str = "test-key-of-bob";

@@ -2,10 +2,13 @@
 
 use serde_json::json;
 
-use crate::{
-    harness::{Cluster, Node, PATIENCE, ask, model, until},
-    net::figures::seconds,
-};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::model;
+use crate::harness::until;
+use crate::net::figures::seconds;
 
 /// A free port for a seed that is not there yet.
 fn free_port() -> u16 {

@@ -1,20 +1,23 @@
 //! The cluster's key is replaced while requests stream; who has missed it stays outside.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU32, Ordering},
-    },
-    time::Duration,
-};
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::{
-    harness::{Cluster, Launched, Node, PATIENCE, ask_long, until},
-    net::{eyes::settled, lab::Lab},
-};
+use crate::harness::Cluster;
+use crate::harness::Launched;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask_long;
+use crate::harness::until;
+use crate::net::eyes::settled;
+use crate::net::lab::Lab;
 
 /// A copy of the cluster's key file, as on another machine.
 fn copy(cluster: &Cluster, name: &str) -> PathBuf {

@@ -7,7 +7,13 @@ use futures::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::harness::{Cluster, Events, Node, PATIENCE, Told, ask_long, until};
+use crate::harness::Cluster;
+use crate::harness::Events;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::Told;
+use crate::harness::ask_long;
+use crate::harness::until;
 
 const STREAMS: usize = 8;
 /// Long beside what a slow worker takes before it is left: 600 steps of 0.14 s.

@@ -1,15 +1,18 @@
 //! Nodes that are frozen, thawed and killed, on a network of their own: bars A, D and E of the mesh.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use crate::{
-    harness::{Node, PATIENCE, ask, model},
-    net::{
-        eyes::{settled, settled_for},
-        figures::{bar, lasting, seconds},
-        lab::Lab,
-    },
-};
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::model;
+use crate::net::eyes::settled;
+use crate::net::eyes::settled_for;
+use crate::net::figures::bar;
+use crate::net::figures::lasting;
+use crate::net::figures::seconds;
+use crate::net::lab::Lab;
 
 const GATEWAY: &[&str] = &["--role", "router,gateway"];
 /// A state that holds this long has settled.

@@ -1,18 +1,20 @@
 //! Names that clash, and addresses that are not what they seem.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::{
-    harness::{Cluster, Node, PATIENCE, ask, until},
-    net::{
-        eyes::{settled, settled_for},
-        figures::seconds,
-        forward::Forward,
-        lab::Lab,
-    },
-};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::until;
+use crate::net::eyes::settled;
+use crate::net::eyes::settled_for;
+use crate::net::figures::seconds;
+use crate::net::forward::Forward;
+use crate::net::lab::Lab;
 
 const GATEWAY: &[&str] = &["--role", "router,gateway"];
 const HOLD: Duration = Duration::from_secs(2);

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::{
-    harness::{Node, PATIENCE, ask, until},
-    net::{
-        eyes::{settled, settled_for},
-        figures::seconds,
-        lab::Lab,
-    },
-};
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::until;
+use crate::net::eyes::settled;
+use crate::net::eyes::settled_for;
+use crate::net::figures::seconds;
+use crate::net::lab::Lab;
 
 const GATEWAY: &[&str] = &["--role", "router,gateway"];
 const HOLD: Duration = Duration::from_secs(2);

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use crate::{
-    harness::{Node, PATIENCE, ask},
-    net::{eyes::settled, lab::Lab},
-};
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::net::eyes::settled;
+use crate::net::lab::Lab;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_no_name_is_readable_on_the_wire_and_a_stranger_changes_nothing() {

@@ -1,15 +1,19 @@
 //! Networks that are cut, one way or both, and healed.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use crate::{
-    harness::{Node, PATIENCE, ask, client, until},
-    net::{
-        eyes::{settled, settled_for},
-        figures::{bar, lasting, seconds},
-        lab::Lab,
-    },
-};
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::client;
+use crate::harness::until;
+use crate::net::eyes::settled;
+use crate::net::eyes::settled_for;
+use crate::net::figures::bar;
+use crate::net::figures::lasting;
+use crate::net::figures::seconds;
+use crate::net::lab::Lab;
 
 const GATEWAY: &[&str] = &["--role", "router,gateway"];
 const HOLD: Duration = Duration::from_secs(2);

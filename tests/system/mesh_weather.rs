@@ -1,15 +1,17 @@
 //! Networks that lose and delay packets.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use crate::{
-    harness::{Node, PATIENCE, ask},
-    net::{
-        eyes::{settled, settled_for},
-        figures::{bar, lasting, seconds},
-        lab::Lab,
-    },
-};
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::net::eyes::settled;
+use crate::net::eyes::settled_for;
+use crate::net::figures::bar;
+use crate::net::figures::lasting;
+use crate::net::figures::seconds;
+use crate::net::lab::Lab;
 
 /// Failed requests: how many, and the first of them. One gone wrong is told, thousands are not.
 #[derive(Debug, Default)]

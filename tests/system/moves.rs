@@ -3,7 +3,12 @@
 use futures::future::join_all;
 use serde_json::Value;
 
-use crate::harness::{Cluster, Node, PATIENCE, ask_long, model, until};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask_long;
+use crate::harness::model;
+use crate::harness::until;
 
 const STREAMS: usize = 8;
 const TOKENS: u32 = 240;

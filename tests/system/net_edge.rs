@@ -1,27 +1,40 @@
 //! The gateway's edge over real sockets: clients that leave or half close, slow readers, workers that fail or restart.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering::SeqCst},
-    },
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+use std::time::Instant;
 
-use serde_json::{Value, json};
-use starling::{
-    ClusterConfig, KeyRing, Mesh,
-    worker::{Backend, Batch, BlockSlot, Computed, EngineError, NodeOptions, Role, Row, TextModel, WorkerRole},
-};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-};
+use serde_json::Value;
+use serde_json::json;
+use starling::ClusterConfig;
+use starling::KeyRing;
+use starling::Mesh;
+use starling::worker::Backend;
+use starling::worker::Batch;
+use starling::worker::BlockSlot;
+use starling::worker::Computed;
+use starling::worker::EngineError;
+use starling::worker::NodeOptions;
+use starling::worker::Role;
+use starling::worker::Row;
+use starling::worker::TextModel;
+use starling::worker::WorkerRole;
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
-use crate::{
-    harness::{Cluster, Node, PATIENCE, ask, ask_long, client, until},
-    net::figures::{bar, lasting, seconds},
-};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::ask_long;
+use crate::harness::client;
+use crate::harness::until;
+use crate::net::figures::bar;
+use crate::net::figures::lasting;
+use crate::net::figures::seconds;
 
 /// A chat as it goes over the wire.
 fn request(body: &Value) -> String {

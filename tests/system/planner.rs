@@ -1,12 +1,18 @@
 //! The planner over real processes: a side that starves gets a worker of the other one; the hook is told what is wanted, and
 //! which worker was drained; another router takes over from one that is killed.
 
-use std::{os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use futures::future::join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 
-use crate::harness::{Cluster, Node, ask_long, until};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::ask_long;
+use crate::harness::until;
 
 /// A planner looks once a second, and does nothing in its first looks. Machines are slow.
 const PATIENCE: Duration = Duration::from_secs(90);

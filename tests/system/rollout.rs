@@ -1,19 +1,27 @@
 //! Model updates: versions serve side by side and never share KV blocks or streams.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    path::{Path, PathBuf},
-};
+use std::cell::Cell;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::path::PathBuf;
 
-use futures::future::{join, join_all};
-use serde_json::{Value, json};
+use futures::future::join;
+use futures::future::join_all;
+use serde_json::Value;
+use serde_json::json;
 
-use crate::{
-    foreign::Foreign,
-    harness::{Cluster, Node, PATIENCE, ask, ask_long, client, model, until},
-};
+use crate::foreign::Foreign;
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::ask_long;
+use crate::harness::client;
+use crate::harness::model;
+use crate::harness::until;
 
 const MODEL: &str = "model";
 

@@ -2,7 +2,14 @@
 
 use serde_json::json;
 
-use crate::harness::{Cluster, PATIENCE, ask, ask_long, client, model, post, until};
+use crate::harness::Cluster;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::ask_long;
+use crate::harness::client;
+use crate::harness::model;
+use crate::harness::post;
+use crate::harness::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_answers_a_chat_with_the_simulated_engine() {

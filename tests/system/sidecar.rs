@@ -1,13 +1,21 @@
 //! Workers in front of servers of another kind: answers go on when a server is killed, and requests go where its KV events say.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
+use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 
-use crate::{
-    foreign::{Foreign, Wrong, answer},
-    harness::{Cluster, Node, PATIENCE, model, post, stream_from, until},
-};
+use crate::foreign::Foreign;
+use crate::foreign::Wrong;
+use crate::foreign::answer;
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::model;
+use crate::harness::post;
+use crate::harness::stream_from;
+use crate::harness::until;
 
 /// Two nodes, a worker each, in front of two servers.
 struct Pair {

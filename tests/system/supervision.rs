@@ -4,11 +4,17 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::{
-    commanded::commanded,
-    foreign::{Foreign, Wrong},
-    harness::{Cluster, Node, PATIENCE, ask, ask_long, client, model, until},
-};
+use crate::commanded::commanded;
+use crate::foreign::Foreign;
+use crate::foreign::Wrong;
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask;
+use crate::harness::ask_long;
+use crate::harness::client;
+use crate::harness::model;
+use crate::harness::until;
 
 async fn actors(cluster: &Cluster, node: &Node) -> Vec<Value> {
     let all = cluster.rows("actors", node).await;

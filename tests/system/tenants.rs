@@ -1,15 +1,21 @@
 //! Prefix cache isolation, token rate limits and API key reloading.
 
-use std::{fs, os::unix::fs::symlink, time::Instant};
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::time::Instant;
 
 use futures::future::join_all;
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 
-use crate::{
-    batches::fast_node,
-    foreign::Foreign,
-    harness::{Cluster, Node, PATIENCE, client, model, until},
-};
+use crate::batches::fast_node;
+use crate::foreign::Foreign;
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::client;
+use crate::harness::model;
+use crate::harness::until;
 
 fn key_file(cluster: &Cluster, lines: &[&str]) -> String {
     let path = cluster.path().join("api-keys");

@@ -5,14 +5,19 @@
 //! request: before its ticket, while it is opened, computed for, granted, pulled and completed, and after it.
 //! `STARLING_TRANSFER_FAULTS=500` runs so many of each kind of network, `STARLING_TRANSFER_SEED` begins elsewhere.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::{
-    harness::{Cluster, Node, PATIENCE, ask_long, post, until},
-    net::{figures::seconds, lab::Lab},
-};
+use crate::harness::Cluster;
+use crate::harness::Node;
+use crate::harness::PATIENCE;
+use crate::harness::ask_long;
+use crate::harness::post;
+use crate::harness::until;
+use crate::net::figures::seconds;
+use crate::net::lab::Lab;
 
 /// What is zero on every process when nothing runs.
 const AT_REST: [&str; 6] = [

@@ -6,10 +6,9 @@
 //! measured, and any version that this CPU cannot run.
 #![allow(clippy::print_stdout, reason = "a check prints what it found")]
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::process::ExitCode;
+use std::time::Duration;
+use std::time::Instant;
 
 use starling_engine::embedded::kernel_gains;
 

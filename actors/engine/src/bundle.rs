@@ -1,8 +1,10 @@
 //! All that turns text into tokens and back: what a gateway needs of a model it holds no weights of.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use serde_json::Value;
-use sha2::{Digest, Sha256};
+use sha2::Digest;
+use sha2::Sha256;
 
 /// How answers are to be drawn, as far as somebody says: the makers of a model, for whoever asks for nothing else, or a client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]

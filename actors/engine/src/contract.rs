@@ -1,21 +1,29 @@
 //! What every engine promises, and the data that crosses that line.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{BlockHash, ModelId, TokenId};
-use starling_kv::{
-    events::KvEvent,
-    hash::HashSeed,
-    tier::{DiskError, TierInventory, TierOptions, TierReader, TierStats},
-};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::BlockHash;
+use starling_ids::ModelId;
+use starling_ids::TokenId;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::tier::DiskError;
+use starling_kv::tier::TierInventory;
+use starling_kv::tier::TierOptions;
+use starling_kv::tier::TierReader;
+use starling_kv::tier::TierStats;
 use thiserror::Error;
 
-pub use crate::scheduler::{Adoption, Carried, HandedOver};
-use crate::{
-    backend::{BlockSlot, KvMemory},
-    guide::{Guide, GuideError},
-};
+use crate::backend::BlockSlot;
+use crate::backend::KvMemory;
+use crate::guide::Guide;
+use crate::guide::GuideError;
+pub use crate::scheduler::Adoption;
+pub use crate::scheduler::Carried;
+pub use crate::scheduler::HandedOver;
 
 /// What a model is, as far as anyone who does not hold its weights must know. Travels in the directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,26 +3,53 @@
 //! Called by the worker actor through [`Engine`]; calls the scheduler, the sampler and the backend, in that order.
 //! Never: reads a clock, starts a thread, keeps a sequence after its last delta. Bounds: those of the scheduler.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_ids::{BlockHash, TokenId};
-use starling_kv::{
-    events::KvEvent,
-    hash::HashSeed,
-    pool::{Adopted, BlockSlot, BlockState},
-    tier::{DiskError, TierInventory, TierOptions, TierReader, TierStats},
-};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::pool::Adopted;
+use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockState;
+use starling_kv::tier::DiskError;
+use starling_kv::tier::TierInventory;
+use starling_kv::tier::TierOptions;
+use starling_kv::tier::TierReader;
+use starling_kv::tier::TierStats;
 
-use crate::{
-    backend::{Backend, Batch, BatchItem, Computed, KvMemory, Row},
-    contract::{
-        Capabilities, Carried, Engine, EngineError, EngineLoad, ExportedBlock, HandedOver, SampledToken, SequenceDelta,
-        SequenceFault, SequenceId, SequenceRequest, StepOutput, StopParams, SubmitError, TokenLogprob,
-    },
-    guide::{GuideError, Guides},
-    sampling::{Chooser, Sampler},
-    scheduler::{Adoption, Outcome, Plan, Scheduler},
-};
+use crate::backend::Backend;
+use crate::backend::Batch;
+use crate::backend::BatchItem;
+use crate::backend::Computed;
+use crate::backend::KvMemory;
+use crate::backend::Row;
+use crate::contract::Capabilities;
+use crate::contract::Carried;
+use crate::contract::Engine;
+use crate::contract::EngineError;
+use crate::contract::EngineLoad;
+use crate::contract::ExportedBlock;
+use crate::contract::HandedOver;
+use crate::contract::SampledToken;
+use crate::contract::SequenceDelta;
+use crate::contract::SequenceFault;
+use crate::contract::SequenceId;
+use crate::contract::SequenceRequest;
+use crate::contract::StepOutput;
+use crate::contract::StopParams;
+use crate::contract::SubmitError;
+use crate::contract::TokenLogprob;
+use crate::guide::GuideError;
+use crate::guide::Guides;
+use crate::sampling::Chooser;
+use crate::sampling::Sampler;
+use crate::scheduler::Adoption;
+use crate::scheduler::Outcome;
+use crate::scheduler::Plan;
+use crate::scheduler::Scheduler;
 
 mod lower;
 

@@ -4,11 +4,11 @@
 //! `models--ORG--NAME/{refs,blobs,snapshots/COMMIT,.no_exist/COMMIT}`. Called by the node, which fetches what is not there, and by
 //! whoever looks for a model that is. Never: opens a connection or writes.
 
-use std::{
-    fmt, fs,
-    path::{Path, PathBuf},
-    str::FromStr,
-};
+use std::fmt;
+use std::fs;
+use std::path::Path;
+use std::path::PathBuf;
+use std::str::FromStr;
 
 use thiserror::Error;
 

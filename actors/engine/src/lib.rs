@@ -22,12 +22,36 @@ pub mod sidecar;
 pub mod simulated;
 pub mod stall;
 
-pub use bundle::{Drawing, TokenizerBundle};
-pub use contract::{
-    Capabilities, Engine, EngineError, EngineLimits, EngineLoad, FinishReason, Measured, ModelCard, SampledToken,
-    SamplingParams, SequenceDelta, SequenceFault, SequenceId, SequenceRequest, StepOutput, StopParams, SubmitError,
-    TokenLogprob, Waker,
-};
+pub use bundle::Drawing;
+pub use bundle::TokenizerBundle;
+pub use contract::Capabilities;
+pub use contract::Engine;
+pub use contract::EngineError;
+pub use contract::EngineLimits;
+pub use contract::EngineLoad;
+pub use contract::FinishReason;
+pub use contract::Measured;
+pub use contract::ModelCard;
+pub use contract::SampledToken;
+pub use contract::SamplingParams;
+pub use contract::SequenceDelta;
+pub use contract::SequenceFault;
+pub use contract::SequenceId;
+pub use contract::SequenceRequest;
+pub use contract::StepOutput;
+pub use contract::StopParams;
+pub use contract::SubmitError;
+pub use contract::TokenLogprob;
+pub use contract::Waker;
 pub use guide::Guide;
-pub use identity::{IdentityOptions, KvIdentity, ModelVersion};
-pub use loader::{Activations, EngineKind, KernelChoice, LoadError, LoadedModel, ModelOptions, Progress, load};
+pub use identity::IdentityOptions;
+pub use identity::KvIdentity;
+pub use identity::ModelVersion;
+pub use loader::Activations;
+pub use loader::EngineKind;
+pub use loader::KernelChoice;
+pub use loader::LoadError;
+pub use loader::LoadedModel;
+pub use loader::ModelOptions;
+pub use loader::Progress;
+pub use loader::load;

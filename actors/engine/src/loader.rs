@@ -1,20 +1,21 @@
 //! From a path to engines: one loaded model feeds every worker of its process.
 
-use std::{path::PathBuf, sync::Arc};
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use starling_ids::ModelId;
 use starling_kv::layout::KvLayout;
 use thiserror::Error;
 
-use crate::{
-    bundle::TokenizerBundle,
-    contract::{Engine, ModelCard, SubmitError},
-    embedded::EmbeddedModel,
-    guide::Guide,
-    identity::IdentityOptions,
-    sidecar::Dialect,
-    simulated::SimulatedModel,
-};
+use crate::bundle::TokenizerBundle;
+use crate::contract::Engine;
+use crate::contract::ModelCard;
+use crate::contract::SubmitError;
+use crate::embedded::EmbeddedModel;
+use crate::guide::Guide;
+use crate::identity::IdentityOptions;
+use crate::sidecar::Dialect;
+use crate::simulated::SimulatedModel;
 
 /// Which engine computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

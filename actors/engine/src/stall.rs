@@ -1,13 +1,10 @@
 //! Stall detection: distinguishes a hung engine from a slow one by measuring time without progress.
 
-use std::{
-    cell::RefCell,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// How often a [`StallTimer`] is ticked.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);

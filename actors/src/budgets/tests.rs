@@ -1,15 +1,20 @@
 //! Several clients and one budget over a real mesh.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
 use starling_cluster::discovery::InstanceKind;
 
-use crate::{
-    client::Call,
-    generate::GenerateError,
-    route::budget::{BURST_S, owners},
-    testing::{Rig, TestModel, all, eventually, prompt, spec},
-};
+use crate::client::Call;
+use crate::generate::GenerateError;
+use crate::route::budget::BURST_S;
+use crate::route::budget::owners;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
 
 /// Ten tokens a second, 150 at once.
 const PER_MINUTE: u64 = 600;

@@ -5,30 +5,35 @@
 //! its tenant wait for the same answer. Bounds: one question a tenant at a time (tenants share [`DESKS`] desks), [`ASK_MAX`]
 //! for its answer, [`ASKS_MAX`] for one request.
 
-use std::{
-    hash::{BuildHasher, RandomState},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
-};
+use std::hash::BuildHasher;
+use std::hash::RandomState;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
 
-use futures::{
-    StreamExt,
-    stream::{self, BoxStream},
-};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use futures::stream;
 use starling_cluster::discovery::InstanceKind;
 use starling_engine::FinishReason;
 use starling_ids::Metric;
 
-use super::{Call, Inner};
-use crate::{
-    generate::{GenerateError, GenerateFrame},
-    names,
-    route::budget::{
-        Lease, LeaseAsk, Standing, burst,
-        lessee::{Lessee, OutputLimit, Spend},
-        owners,
-    },
-};
+use super::Call;
+use super::Inner;
+use crate::generate::GenerateError;
+use crate::generate::GenerateFrame;
+use crate::names;
+use crate::route::budget::Lease;
+use crate::route::budget::LeaseAsk;
+use crate::route::budget::Standing;
+use crate::route::budget::burst;
+use crate::route::budget::lessee::Lessee;
+use crate::route::budget::lessee::OutputLimit;
+use crate::route::budget::lessee::Spend;
+use crate::route::budget::owners;
 
 /// Longest wait for an owner's answer; then this client takes its own part.
 const ASK_MAX: Duration = Duration::from_millis(1_500);

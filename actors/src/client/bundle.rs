@@ -2,17 +2,21 @@
 //!
 //! Called by the client. The bytes are a blob of the mesh; here lies what was decoded. Bounds: [`KEPT_MAX`] bundles.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::time::Duration;
 
-use starling_engine::{ModelCard, TokenizerBundle};
-use tokio::{sync::OnceCell, time::Instant};
+use starling_engine::ModelCard;
+use starling_engine::TokenizerBundle;
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
 
 use super::REACH_WAIT;
-use crate::{generate::GenerateError, route::catalog::CatalogModel, view::View};
+use crate::generate::GenerateError;
+use crate::route::catalog::CatalogModel;
+use crate::view::View;
 
 /// Bundles kept.
 const KEPT_MAX: usize = 64;

@@ -3,15 +3,18 @@
 //! Called by the generate loop. Shards keep breakers for all their clients; these here count while no shard answers. Bounds: one entry per
 //! worker that failed and has not worked since, [`KEPT_MAX`] of them.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_ids::{Incarnation, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 
-use crate::route::{breaker::Breaker, retries::Retries};
+use crate::route::breaker::Breaker;
+use crate::route::retries::Retries;
 
 /// Workers remembered; more, and it begins anew.
 const KEPT_MAX: usize = 1_024;

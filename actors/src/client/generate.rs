@@ -2,18 +2,27 @@
 //!
 //! Called by [`super::ClusterClient::generate`]. The way from there is [`super::journey`].
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use starling_cluster::stream::Context;
 use starling_ids::RequestId;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
+use tokio::time::timeout_at;
 use twox_hash::XxHash3_64;
 
-use super::{Call, GenerateStream, Inner, REACH_WAIT, budget::pay, journey::Journey, question::Hashing};
-use crate::{
-    generate::{GenerateError, NO_DEADLINE, ServedModel},
-    route::{versions, wishes::Wishes},
-};
+use super::Call;
+use super::GenerateStream;
+use super::Inner;
+use super::REACH_WAIT;
+use super::budget::pay;
+use super::journey::Journey;
+use super::question::Hashing;
+use crate::generate::GenerateError;
+use crate::generate::NO_DEADLINE;
+use crate::generate::ServedModel;
+use crate::route::versions;
+use crate::route::wishes::Wishes;
 
 pub(super) async fn generate(inner: &Arc<Inner>, mut call: Call) -> Result<GenerateStream, GenerateError> {
     let deadline = Instant::now() + call.time_left.min(NO_DEADLINE);

@@ -6,26 +6,43 @@
 //! have given. Bounds: [`TRIES_MAX`] workers for each beginning, all tries together within [`crate::route::retries`], [`FRUITLESS_MAX`] losses without a new token between
 //! them, [`REACH_WAIT`] for a link to come back before it began and [`WAIT_MAX`] for a worker after, the call's own deadline over all.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde::Serialize;
-use starling_cluster::stream::{Context, FaultKind, Opened, StreamError};
-use starling_ids::{AttemptId, Incarnation, Metric, WorkerId};
-use tokio::time::{Instant, timeout, timeout_at};
+use starling_cluster::stream::Context;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::Opened;
+use starling_cluster::stream::StreamError;
+use starling_ids::AttemptId;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::WorkerId;
+use tokio::time::Instant;
+use tokio::time::timeout;
+use tokio::time::timeout_at;
 
-use super::{
-    Inner, REACH_WAIT,
-    outcome::{Tries, is_fault},
-    question::Hashing,
-    route::{Hold, Routed, route},
-    slip::Slip,
-    stream::Leg,
-};
-use crate::{
-    generate::{Accepted, GenerateError, GenerateFrame, GenerateSpec, KvSource, Moves, RouteNote, RouteRequest, SoFar},
-    names,
-    route::wishes::REVISION,
-};
+use super::Inner;
+use super::REACH_WAIT;
+use super::outcome::Tries;
+use super::outcome::is_fault;
+use super::question::Hashing;
+use super::route::Hold;
+use super::route::Routed;
+use super::route::route;
+use super::slip::Slip;
+use super::stream::Leg;
+use crate::generate::Accepted;
+use crate::generate::GenerateError;
+use crate::generate::GenerateFrame;
+use crate::generate::GenerateSpec;
+use crate::generate::KvSource;
+use crate::generate::Moves;
+use crate::generate::RouteNote;
+use crate::generate::RouteRequest;
+use crate::generate::SoFar;
+use crate::names;
+use crate::route::wishes::REVISION;
 
 /// Workers tried for one beginning of a request.
 const TRIES_MAX: u32 = 3;

@@ -17,19 +17,24 @@ mod route;
 mod slip;
 mod stream;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 pub use starling_cluster::stream::Baggage;
-use starling_engine::{ModelCard, TokenizerBundle};
-use starling_ids::{ModelId, RequestId};
+use starling_engine::ModelCard;
+use starling_engine::TokenizerBundle;
+use starling_ids::ModelId;
+use starling_ids::RequestId;
 use tokio::time::Instant;
 
-use crate::{
-    generate::{GenerateError, GenerateSpec, ServedModel},
-    indexer::knowledge::Knowledge,
-    route::{budget::Standing, catalog::Catalog, wishes::Wishes},
-    view::View,
-};
+use crate::generate::GenerateError;
+use crate::generate::GenerateSpec;
+use crate::generate::ServedModel;
+use crate::indexer::knowledge::Knowledge;
+use crate::route::budget::Standing;
+use crate::route::catalog::Catalog;
+use crate::route::wishes::Wishes;
+use crate::view::View;
 use budget::Budgets;
 use bundle::Bundles;
 use failures::Failures;

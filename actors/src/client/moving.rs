@@ -9,11 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_cluster::stream::StreamError;
-use starling_ids::{Metric, WorkerId};
+use starling_ids::Metric;
+use starling_ids::WorkerId;
 use tokio::time::timeout;
 
-use super::{journey::Journey, stream::Leg};
-use crate::generate::{Moves, Said, WayNote};
+use super::journey::Journey;
+use super::stream::Leg;
+use crate::generate::Moves;
+use crate::generate::Said;
+use crate::generate::WayNote;
 
 /// Longest wait for another worker that takes it.
 const LOOK_MAX: Duration = Duration::from_secs(30);

@@ -2,10 +2,13 @@
 //!
 //! Called by the generate loop and by the stream. This is the one table from stream errors to [`GenerateError`].
 
-use starling_cluster::stream::{Fault, FaultKind, StreamError};
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::StreamError;
 use starling_ids::WorkerId;
 
-use crate::generate::{GenerateError, TENANT};
+use crate::generate::GenerateError;
+use crate::generate::TENANT;
 
 /// Retry time told when nobody named one, milliseconds.
 const RETRY_AFTER_MS: u64 = 1_000;

@@ -1,11 +1,13 @@
 //! What this client itself has in flight at each worker: the last resort when no shard answers.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
 
-use starling_ids::{Incarnation, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 
 type Counts = HashMap<(WorkerId, Incarnation), u32>;
 

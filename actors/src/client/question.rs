@@ -3,14 +3,17 @@
 //! Called by the generate loop and by the request's way. A request that goes on elsewhere brings prompt and answer along, so
 //! the question counts both: their tokens are what the next worker computes, and their full blocks are what it may hold. Pure.
 
-use starling_engine::{ModelCard, ModelVersion};
-use starling_kv::hash::{HashSeed, block_hash, block_hashes};
+use starling_engine::ModelCard;
+use starling_engine::ModelVersion;
+use starling_kv::hash::HashSeed;
+use starling_kv::hash::block_hash;
+use starling_kv::hash::block_hashes;
 
 use super::Call;
-use crate::{
-    generate::{GenerateSpec, RouteRequest, VersionedModel},
-    route::wishes::Wishes,
-};
+use crate::generate::GenerateSpec;
+use crate::generate::RouteRequest;
+use crate::generate::VersionedModel;
+use crate::route::wishes::Wishes;
 
 /// How the blocks of one request are hashed.
 #[derive(Debug, Clone, Copy)]
@@ -77,13 +80,14 @@ fn tokens(count: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use starling_ids::{ModelId, RequestId, TokenId};
+    use starling_ids::ModelId;
+    use starling_ids::RequestId;
+    use starling_ids::TokenId;
 
     use super::*;
-    use crate::{
-        generate::SoFar,
-        testing::{TestModel, spec},
-    };
+    use crate::generate::SoFar;
+    use crate::testing::TestModel;
+    use crate::testing::spec;
 
     fn asked(spec: &GenerateSpec, hashing: Hashing) -> RouteRequest {
         hashing.question(&Call {

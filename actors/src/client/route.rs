@@ -6,24 +6,38 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_cluster::stream::{Context, Fault, FaultKind, Opened, StreamError, StreamRx, StreamTx};
-use starling_ids::{Incarnation, Metric, NodeId, WorkerId};
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::Opened;
+use starling_cluster::stream::StreamError;
+use starling_cluster::stream::StreamRx;
+use starling_cluster::stream::StreamTx;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
 use tokio::time::timeout;
 
-use super::{Inner, SIGN_MAX, outcome::Tries, own_load::OwnGuard};
-use crate::{
-    generate::{KvSource, RouteNote, RouteReply, RouteRequest, WISHES},
-    indexer::knowledge::WorkerStatus,
-    names,
-    route::{
-        catalog::{Catalog, CatalogWorker},
-        fallback::two_choices,
-        queue::rooms::best_effort_limit,
-        receipt::Receipt,
-        slots::{rank, slot_of},
-    },
-    router_shard::LEAVE,
-};
+use super::Inner;
+use super::SIGN_MAX;
+use super::outcome::Tries;
+use super::own_load::OwnGuard;
+use crate::generate::KvSource;
+use crate::generate::RouteNote;
+use crate::generate::RouteReply;
+use crate::generate::RouteRequest;
+use crate::generate::WISHES;
+use crate::indexer::knowledge::WorkerStatus;
+use crate::names;
+use crate::route::catalog::Catalog;
+use crate::route::catalog::CatalogWorker;
+use crate::route::fallback::two_choices;
+use crate::route::queue::rooms::best_effort_limit;
+use crate::route::receipt::Receipt;
+use crate::route::slots::rank;
+use crate::route::slots::slot_of;
+use crate::router_shard::LEAVE;
 
 /// Longest wait for a shard; a decision takes microseconds, so this is a dead or frozen node.
 const SHARD_MAX: Duration = Duration::from_millis(1_500);

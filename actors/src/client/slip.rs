@@ -3,9 +3,13 @@
 //! Made by the asker, filled in by the request's stream: one receipt for each worker that took it, the last with what came of
 //! it. Bounds: one receipt for each worker that a request may be given.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
 
-use crate::route::receipt::{Outcome, Receipt};
+use crate::route::receipt::Outcome;
+use crate::route::receipt::Receipt;
 
 /// See the module. Clones share what is in it.
 #[derive(Debug, Clone, Default)]

@@ -4,31 +4,40 @@
 //! end. A worker that is lost mid-answer is replaced; the frames go on where they stopped. One that asks its client to leave
 //! is left when another one has taken over. Never: ends without saying why.
 
-use std::{
-    pin::Pin,
-    task::{Context, Poll},
-};
+use std::pin::Pin;
+use std::task::Context;
+use std::task::Poll;
 
 use bytes::Bytes;
-use futures::{
-    Stream, StreamExt,
-    stream::{self, BoxStream},
-};
-use starling_cluster::stream::{FaultKind, Opened, StreamError, StreamRx};
-use starling_ids::{AttemptId, Incarnation, Metric, WorkerId};
+use futures::Stream;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use futures::stream;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::Opened;
+use starling_cluster::stream::StreamError;
+use starling_cluster::stream::StreamRx;
+use starling_ids::AttemptId;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::WorkerId;
 use tokio::time::Instant;
 
-use super::{
-    budget::Charge,
-    journey::Journey,
-    moving::{Next, begins_at, count},
-    outcome::{is_fault, lost},
-    route::{Hold, Routed},
-};
-use crate::{
-    generate::{GenerateError, GenerateFrame, RouteNote, Said, WayNote},
-    route::receipt::Outcome,
-};
+use super::budget::Charge;
+use super::journey::Journey;
+use super::moving::Next;
+use super::moving::begins_at;
+use super::moving::count;
+use super::outcome::is_fault;
+use super::outcome::lost;
+use super::route::Hold;
+use super::route::Routed;
+use crate::generate::GenerateError;
+use crate::generate::GenerateFrame;
+use crate::generate::RouteNote;
+use crate::generate::Said;
+use crate::generate::WayNote;
+use crate::route::receipt::Outcome;
 
 /// Frames in order; ends after the last answer's finish. After an error there is nothing more.
 pub struct GenerateStream {

@@ -4,10 +4,9 @@
 //! blocks are new again whenever they are used; the end of a prompt goes before its beginning, as in an engine's own cache.
 //! Pure: time is an argument. Bounds: the blocks of the worker's pool; those used longest ago make way.
 
-use std::{
-    collections::{HashMap, VecDeque},
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::time::Duration;
 
 use starling_ids::BlockHash;
 

@@ -5,20 +5,39 @@
 //! events that were on their way when a worker left put nothing back.
 //! Bounds: the index's own limit; one entry per worker followed.
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::collections::HashSet;
+use std::sync::PoisonError;
+use std::sync::RwLock;
+use std::sync::RwLockReadGuard;
+use std::sync::RwLockWriteGuard;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_ids::{BlockHash, Incarnation, Metric, WorkerId};
-use starling_kv::{
-    events::{EventBatch, EventCursor, KvEvent, WrongIncarnation},
-    index::{Bucket, Cache, Holder, IndexError, IndexLimits, Overlap, PrefixIndex, Tier},
-};
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::WorkerId;
+use starling_kv::events::EventBatch;
+use starling_kv::events::EventCursor;
+use starling_kv::events::KvEvent;
+use starling_kv::events::WrongIncarnation;
+use starling_kv::index::Bucket;
+use starling_kv::index::Cache;
+use starling_kv::index::Holder;
+use starling_kv::index::IndexError;
+use starling_kv::index::IndexLimits;
+use starling_kv::index::Overlap;
+use starling_kv::index::PrefixIndex;
+use starling_kv::index::Tier;
 
 use super::guesses::Guesses;
-use crate::report::{BucketAsk, BucketPart, CacheDigests, InventoryPart, LoadReport, ReadUpTo};
+use crate::report::BucketAsk;
+use crate::report::BucketPart;
+use crate::report::CacheDigests;
+use crate::report::InventoryPart;
+use crate::report::LoadReport;
+use crate::report::ReadUpTo;
 
 /// A worker not heard for this long is not given requests while there are others.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);

@@ -6,18 +6,27 @@
 //! suffices. Workers that the planner has not started count like all others. Nothing is decided on what is not
 //! known. Pure. Bounds: [`Rules::down_looks`] looks remembered.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
+use std::time::Duration;
 
-use starling_ids::{Incarnation, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 
-use super::{
-    fleet::{Fleet, Sides},
-    need::{self, Need, Shape},
-    predict::Predictor,
-    rules::{Mode, Rules},
-    window::{Observation, WorkerSeen},
-    words::{Action, Decision, Figures, Outlook, rate},
-};
+use super::fleet::Fleet;
+use super::fleet::Sides;
+use super::need::Need;
+use super::need::Shape;
+use super::need;
+use super::predict::Predictor;
+use super::rules::Mode;
+use super::rules::Rules;
+use super::window::Observation;
+use super::window::WorkerSeen;
+use super::words::Action;
+use super::words::Decision;
+use super::words::Figures;
+use super::words::Outlook;
+use super::words::rate;
 use crate::route::split::Role;
 
 /// Above it what is there does not suffice.

@@ -2,7 +2,8 @@
 //!
 //! Workers of the role both go where they are needed, in parts; without a worker of one side the others do its work.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
 use super::window::WorkerSeen;
 use crate::route::split::Role;

@@ -5,14 +5,15 @@
 //! target. What waits already is to be gone within [`DRAIN_LOOKS`] looks. What runs counts as well, so that a load whose answers
 //! have not ended yet is seen. Pure.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use super::{
-    fleet::{Fleet, Sides},
-    rules::Rules,
-    times::Times,
-    window::{Observation, WorkerSeen},
-};
+use super::fleet::Fleet;
+use super::fleet::Sides;
+use super::rules::Rules;
+use super::times::Times;
+use super::window::Observation;
+use super::window::WorkerSeen;
 use crate::route::rates::Rates;
 
 /// Looks within which what waits should be gone.

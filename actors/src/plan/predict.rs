@@ -1,6 +1,7 @@
 //! What the next interval brings, from those before it. Pure.
 
-use std::{fmt, str::FromStr};
+use std::fmt;
+use std::str::FromStr;
 
 /// How it is guessed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -1,8 +1,11 @@
 //! What a planner goes by: targets, bounds, and how long it looks before it does something. Pure.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
 use super::predict::PredictorKind;
 

@@ -2,7 +2,8 @@
 //!
 //! Counted by the router shard, asked by whoever plans. They cross nodes as MessagePack; fields are only ever appended. Pure.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_ids::ModelId;
 
 use super::times::Times;

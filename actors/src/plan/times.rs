@@ -3,7 +3,8 @@
 //!
 //! Pure. Bounds: [`BUCKETS`] counts, from a quarter of a millisecond to half an hour.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
 /// Buckets; the last one takes everything above.
 pub const BUCKETS: usize = 92;

@@ -2,12 +2,16 @@
 //!
 //! Called by the actor once an interval and model. Pure. Bounds: one state a router and one a worker, forgotten with them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use starling_ids::{Incarnation, NodeId, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
 
 use super::seen::Seen;
-use crate::route::{rates::Rates, split::Role};
+use crate::route::rates::Rates;
+use crate::route::split::Role;
 
 /// One worker as its last report and the directory have it.
 #[derive(Debug, Clone, PartialEq)]

@@ -2,16 +2,18 @@
 //!
 //! They cross nodes as MessagePack and are printed as a table or JSON; fields are only ever appended.
 
-use std::{fmt, time::Duration};
+use std::fmt;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_ids::WorkerId;
 
-use super::{
-    fleet::{Fleet, Sides},
-    need::{Need, Shape},
-    window::Observation,
-};
+use super::fleet::Fleet;
+use super::fleet::Sides;
+use super::need::Need;
+use super::need::Shape;
+use super::window::Observation;
 use crate::route::split::Role;
 
 /// What should be done.

@@ -2,27 +2,31 @@
 //!
 //! Bounds: [`ANSWER_MAX`] for each answer, [`ASKED_AT_ONCE`] routers at a time.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, future::BoxFuture};
+use futures::StreamExt;
+use futures::future::BoxFuture;
 use serde::Serialize;
-use starling_cluster::{
-    discovery::{InstanceKind, Snapshot},
-    mesh::Mesh,
-    stream::{Fault, FaultKind},
-};
-use starling_ids::{ModelId, NodeId, WorkerId};
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::discovery::Snapshot;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
 
 use super::PlannerShared;
-use crate::{
-    names,
-    plan::{Raw, SeenAll, WorkerSeen},
-    route::{
-        catalog::{Catalog, CatalogWorker},
-        split::Role,
-    },
-};
+use crate::names;
+use crate::plan::Raw;
+use crate::plan::SeenAll;
+use crate::plan::WorkerSeen;
+use crate::route::catalog::Catalog;
+use crate::route::catalog::CatalogWorker;
+use crate::route::split::Role;
 
 /// Longest wait for one answer.
 const ANSWER_MAX: Duration = Duration::from_secs(2);

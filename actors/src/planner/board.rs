@@ -2,15 +2,19 @@
 //!
 //! Written by the actor, read by its node's answers. Bounds: [`PAST_MAX`] decisions a model.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::collections::VecDeque;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{ModelId, NodeId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
 
-use crate::plan::{Action, Mode, Outlook, Rules};
+use crate::plan::Action;
+use crate::plan::Mode;
+use crate::plan::Outlook;
+use crate::plan::Rules;
 
 /// Decisions remembered of each model.
 pub const PAST_MAX: usize = 16;

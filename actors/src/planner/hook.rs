@@ -5,20 +5,24 @@
 //! whoever does so know, and end with 0; what it writes to standard error goes to the log. The same order may come again.
 //! Called by the planner, one at a time. Bounds: [`Hook::limit`], after which it is killed; [`SAID_MAX`] bytes of what it says.
 
-use std::{path::PathBuf, process::Stdio, time::Duration};
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
 
 use serde::Serialize;
-use starling_ids::{ModelId, NodeId};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    process::{Child, Command},
-    time::timeout,
-};
+use starling_ids::ModelId;
+use starling_ids::NodeId;
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Child;
+use tokio::process::Command;
+use tokio::time::timeout;
 
-use crate::{
-    plan::{Action, Decision, Fleet, Observation},
-    route::split::Role,
-};
+use crate::plan::Action;
+use crate::plan::Decision;
+use crate::plan::Fleet;
+use crate::plan::Observation;
+use crate::route::split::Role;
 
 /// Version of the document. A field is only ever added; what has another meaning gets another number.
 pub const VERSION: u32 = 1;

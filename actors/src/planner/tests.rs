@@ -6,12 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{board::PlanRow, *};
-use crate::{
-    names,
-    testing::{Rig, TestModel, eventually, prompt, spec, within},
-    tree::{NodeOptions, WorkerRole},
-};
+use super::board::PlanRow;
+use super::*;
+use crate::names;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
+use crate::testing::within;
+use crate::tree::NodeOptions;
+use crate::tree::WorkerRole;
 
 /// What a node says that it plans.
 async fn rows(rig: &Rig) -> Vec<PlanRow> {

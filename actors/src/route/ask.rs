@@ -2,13 +2,15 @@
 //!
 //! Made by the router shard and the simulator, read by the filters and scorers of [`super::policy`]. Pure data.
 
-use starling_ids::{BlockHash, Incarnation, RequestId, WorkerId};
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
 
-use super::{
-    policy::Choice,
-    tenant_slots::TenantCap,
-    wishes::{Labels, Wishes},
-};
+use super::policy::Choice;
+use super::tenant_slots::TenantCap;
+use super::wishes::Labels;
+use super::wishes::Wishes;
 use crate::generate::KvSource;
 
 /// What is asked for.

@@ -4,7 +4,8 @@
 //! reports. The worker decides by the same comparison when the request is there: what is computed sooner is not loaded.
 //! Pure. Assumed: a chain lies on the device first, then in the host's memory, then on disk, for its ends are evicted first.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
 /// How fast blocks come from a worker's own slower tiers, as it reports: measured, or a guess before the first one came.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]

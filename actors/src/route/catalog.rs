@@ -4,27 +4,35 @@
 //! routed are one and the same. A worker counts when it is routable by the directory's one rule
 //! ([`NodeView::routable`]) and its card is here. Workers are grouped by model version. Never: loads, which are not in the directory.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use starling_cluster::{
-    blobs::BlobDigest,
-    discovery::{Instance, InstanceKind, Lifecycle, NodeState, NodeView, Routable, Snapshot},
-};
-use starling_engine::{Capabilities, EngineLimits, ModelCard, ModelVersion};
-use starling_ids::{Incarnation, ModelId, NodeId, WorkerId};
+use starling_cluster::blobs::BlobDigest;
+use starling_cluster::discovery::Instance;
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::discovery::NodeState;
+use starling_cluster::discovery::NodeView;
+use starling_cluster::discovery::Routable;
+use starling_cluster::discovery::Snapshot;
+use starling_engine::Capabilities;
+use starling_engine::EngineLimits;
+use starling_engine::ModelCard;
+use starling_engine::ModelVersion;
+use starling_ids::Incarnation;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
 
-use super::{
-    split::Role,
-    spread::PARTS_MAX,
-    wishes::{ADAPTER, Labels, Wishes},
-};
-use crate::{
-    generate::{ServedModel, VersionedModel},
-    names,
-};
+use super::split::Role;
+use super::spread::PARTS_MAX;
+use super::wishes::ADAPTER;
+use super::wishes::Labels;
+use super::wishes::Wishes;
+use crate::generate::ServedModel;
+use crate::generate::VersionedModel;
+use crate::names;
 
 /// A worker's label, of the value `off`, that says that it tells nothing of its blocks.
 pub const SILENT: &str = "kv-events";

@@ -6,10 +6,10 @@
 use starling_ids::WorkerId;
 use starling_kv::index::Holder;
 
-use super::{
-    fleet::{Fleet, Places, Slot},
-    rates::Rates,
-};
+use super::fleet::Fleet;
+use super::fleet::Places;
+use super::fleet::Slot;
+use super::rates::Rates;
 
 /// Which slot a holder of the prefix index has, found once and kept: workers come and go seldom, and a request may find
 /// thousands of holders. Bounds: one entry for each lane of the index.

@@ -8,38 +8,57 @@
 mod book;
 mod room;
 
-use std::{
-    collections::{HashMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_ids::{Incarnation, RequestId, WorkerId};
-use starling_kv::index::{Holder, Overlap};
+use starling_ids::Incarnation;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
+use starling_kv::index::Holder;
+use starling_kv::index::Overlap;
 
-pub use room::{Hits, Takers};
+pub use room::Hits;
+pub use room::Takers;
 
-pub use super::{
-    ask::{Ask, Decision, Ticket},
-    gate::COOLING,
-};
-use super::{
-    below::Below,
-    breaker::State,
-    columns::Lanes,
-    fleet::{Fleet, Places, Slot, Standing},
-    gate::Gate,
-    overlay::Overlay,
-    policy::{Choice, Cost, Policy, Question, Scratch, mix},
-    queue::rooms::Rooms,
-    rebalance::Balance,
-    receipt::{CANDIDATES_MAX, Head, Lower, Outcome, Receipt, Receipts, Seen},
-    regret::{Oracle, Regret, SHARE, Work},
-    split,
-    tenant_slots::TenantSlots,
-    wishes::Labels,
-};
-use book::{Held, Recent};
+pub use super::ask::Ask;
+pub use super::ask::Decision;
+pub use super::ask::Ticket;
+use super::below::Below;
+use super::breaker::State;
+use super::columns::Lanes;
+use super::fleet::Fleet;
+use super::fleet::Places;
+use super::fleet::Slot;
+use super::fleet::Standing;
+pub use super::gate::COOLING;
+use super::gate::Gate;
+use super::overlay::Overlay;
+use super::policy::Choice;
+use super::policy::Cost;
+use super::policy::Policy;
+use super::policy::Question;
+use super::policy::Scratch;
+use super::policy::mix;
+use super::queue::rooms::Rooms;
+use super::rebalance::Balance;
+use super::receipt::CANDIDATES_MAX;
+use super::receipt::Head;
+use super::receipt::Lower;
+use super::receipt::Outcome;
+use super::receipt::Receipt;
+use super::receipt::Receipts;
+use super::receipt::Seen;
+use super::regret::Oracle;
+use super::regret::Regret;
+use super::regret::SHARE;
+use super::regret::Work;
+use super::split;
+use super::tenant_slots::TenantSlots;
+use super::wishes::Labels;
+use book::Held;
+use book::Recent;
 
 /// Answer tokens assumed before any answer has ended.
 const ANSWER_PRIOR: f64 = 128.0;

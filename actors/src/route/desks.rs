@@ -3,24 +3,31 @@
 //! Called by the router shard under its lock. Never: I/O, a clock. Bounds: one desk per model that has workers; one that
 //! lost its last worker keeps its receipts until the model is forgotten by the directory.
 
-use std::{
-    collections::{HashMap, HashSet, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::collections::HashSet;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::ModelId;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
 
-use super::{
-    catalog::{Catalog, CatalogWorker},
-    desk::{Desk, Ticket},
-    fleet::{Heard, Places, Standing},
-    policy::{PolicyConfig, PolicyError},
-    queue::rooms::Rooms,
-    rebalance::Shift,
-    receipt::Receipt,
-};
-use crate::{generate::VersionedModel, report::LoadReport};
+use super::catalog::Catalog;
+use super::catalog::CatalogWorker;
+use super::desk::Desk;
+use super::desk::Ticket;
+use super::fleet::Heard;
+use super::fleet::Places;
+use super::fleet::Standing;
+use super::policy::PolicyConfig;
+use super::policy::PolicyError;
+use super::queue::rooms::Rooms;
+use super::rebalance::Shift;
+use super::receipt::Receipt;
+use crate::generate::VersionedModel;
+use crate::report::LoadReport;
 
 /// Versions without workers whose state is kept, for `starling why` and for requests that are still draining.
 const MAX_RETIRED_VERSIONS: usize = 64;

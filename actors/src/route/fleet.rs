@@ -4,21 +4,27 @@
 //! run down a column instead of gathering a row from many maps: thousands of workers are scored in microseconds.
 //! Never: decides, reads a clock. Bounds: one entry per worker; the slot of one that left is given to the next.
 
-use std::{collections::HashMap, hash::Hasher, sync::Arc, time::Duration};
+use std::collections::HashMap;
+use std::hash::Hasher;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_ids::{Incarnation, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 use twox_hash::XxHash3_64;
 
-use super::{
-    below::TierRates,
-    columns::Columns,
-    given::{Given, work},
-    policy::mix,
-    queue::rooms::Rooms,
-    rates::{Learned, Rates},
-    split::{KvLink, Role},
-    wishes::{Labels, TAINT},
-};
+use super::below::TierRates;
+use super::columns::Columns;
+use super::given::Given;
+use super::given::work;
+use super::policy::mix;
+use super::queue::rooms::Rooms;
+use super::rates::Learned;
+use super::rates::Rates;
+use super::split::KvLink;
+use super::split::Role;
+use super::wishes::Labels;
+use super::wishes::TAINT;
 
 /// A worker's place in the columns.
 pub type Slot = usize;

@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 
-use super::{
-    breaker::{Breaker, State},
-    columns::larger,
-    desk::{Ask, Ticket},
-    fleet::{Fleet, Slot, Standing},
-    queue::rooms::HeldBack,
-};
+use super::breaker::Breaker;
+use super::breaker::State;
+use super::columns::larger;
+use super::desk::Ask;
+use super::desk::Ticket;
+use super::fleet::Fleet;
+use super::fleet::Slot;
+use super::fleet::Standing;
+use super::queue::rooms::HeldBack;
 
 /// How long a worker that failed a request is used only when there is no other.
 pub const COOLING: Duration = Duration::from_millis(500);

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use super::{fleet::Slot, rates::Rates};
+use super::fleet::Slot;
+use super::rates::Rates;
 
 /// Work given so long ago counts 1/e of what it was.
 const FADES: Duration = Duration::from_secs(60);

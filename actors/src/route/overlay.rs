@@ -7,11 +7,13 @@
 //! Read at a decision, and only beside what the prefix index says.
 //! Pure. Bounds: the newest [`SIBLINGS_MAX`] of those that begin alike, [`ROOTS_MAX`] beginnings; the rest is left to the events.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
+use std::collections::VecDeque;
 
 use starling_ids::BlockHash;
 
-use super::{desk::Ticket, fleet::Slot};
+use super::desk::Ticket;
+use super::fleet::Slot;
 
 /// Requests remembered that begin with the same block.
 pub(super) const SIBLINGS_MAX: usize = 32;
@@ -109,15 +111,18 @@ mod tests {
     use std::time::Duration;
 
     use proptest::prelude::*;
-    use starling_ids::{Incarnation, NodeId, WorkerId};
+    use starling_ids::Incarnation;
+    use starling_ids::NodeId;
+    use starling_ids::WorkerId;
 
     use super::*;
-    use crate::route::{
-        desk::{Ask, Desk},
-        fleet::{Heard, Places, Standing},
-        policy::PolicyConfig,
-        split::KvLink,
-    };
+    use crate::route::desk::Ask;
+    use crate::route::desk::Desk;
+    use crate::route::fleet::Heard;
+    use crate::route::fleet::Places;
+    use crate::route::fleet::Standing;
+    use crate::route::policy::PolicyConfig;
+    use crate::route::split::KvLink;
 
     fn found(overlay: &Overlay, chain: &[BlockHash]) -> Vec<(Slot, u32)> {
         let mut all = Vec::new();

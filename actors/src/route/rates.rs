@@ -2,7 +2,8 @@
 //!
 //! Learned by each worker from its own steps, told in its load reports, used by the cost of [`super::policy`]. Pure.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
 /// How fast a worker is.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]

@@ -4,12 +4,17 @@
 //! as MessagePack. Bounds: the last [`RECEIPTS_MAX`] decisions of a desk, each with at most [`CANDIDATES_MAX`] candidates. A
 //! decision is written in the room of the one that it pushes out, so a full ring allocates nothing.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{Incarnation, RequestId, WorkerId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::Incarnation;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
 
-use super::{below::TierRates, desk::Ticket};
+use super::below::TierRates;
+use super::desk::Ticket;
 use crate::generate::KvSource;
 
 /// Decisions remembered.

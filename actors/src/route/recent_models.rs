@@ -1,9 +1,8 @@
 //! Remembers models whose workers have all left, so that their requests get a retryable error instead of "not found".
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use std::time::Instant;
 
 use starling_ids::ModelId;
 

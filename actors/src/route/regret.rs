@@ -13,9 +13,11 @@
 //! cached blocks are those that the index knew, and a candidate that gave no account in time does not count.
 //! Bounds: [`OPEN_MAX`] decisions followed at one time.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
+use std::time::Duration;
 
-use super::{desk::Ticket, fleet::Slot};
+use super::desk::Ticket;
+use super::fleet::Slot;
 
 /// One decision of so many is looked into.
 pub const SHARE: u64 = 16;

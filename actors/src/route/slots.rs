@@ -8,7 +8,9 @@
 
 use std::hash::Hasher;
 
-use starling_ids::{BlockHash, ModelId, NodeId};
+use starling_ids::BlockHash;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
 use twox_hash::XxHash3_64;
 
 /// The slot of a request: by its session, or by its prompt's first full block, so that a conversation stays in one shard and

@@ -5,17 +5,21 @@
 //! another worker only when one of the two has a role of its own; cached blocks are pulled between any two.
 //! Pure. Never: chooses a worker that failed this request, or two of the same.
 
-use std::{fmt, str::FromStr};
+use std::fmt;
+use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use self::pull::{Holders, pull, pull_elsewhere};
-use super::{
-    below::Reads,
-    fleet::{Slot, Standing},
-    policy::{Cost, Question},
-    wishes::Wishes,
-};
+use self::pull::Holders;
+use self::pull::pull;
+use self::pull::pull_elsewhere;
+use super::below::Reads;
+use super::fleet::Slot;
+use super::fleet::Standing;
+use super::policy::Cost;
+use super::policy::Question;
+use super::wishes::Wishes;
 
 /// What a worker is for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]

@@ -3,7 +3,8 @@
 //! Fair queueing decides only who gets the next free slot. Running requests are never preempted, so without a cap one
 //! tenant's long generations could occupy every slot for minutes.
 
-use std::{collections::HashMap, sync::Arc};
+use std::collections::HashMap;
+use std::sync::Arc;
 
 /// The cap that applies to one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_ids::WorkerId;
 
 /// Labels of a worker: those of its node and those of its instance.

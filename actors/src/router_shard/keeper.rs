@@ -4,20 +4,24 @@
 //! meanwhile clients go on asking the shards before it, which know all that. One that drains is left at once and still answers.
 //! Called by the shard actor, one task a life. Bounds: [`WARM_MAX`] of warming; a label for each model that was ever hot.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::Weak;
+use std::time::Duration;
 
-use starling_cluster::{discovery::Lifecycle, supervise::StateLock};
-use starling_ids::{ModelId, NodeId};
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::supervise::StateLock;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
 
-use super::{Mind, ShardShared};
-use crate::route::{
-    catalog::{Catalog, PARTS},
-    spread::WINDOW,
-};
+use super::Mind;
+use super::ShardShared;
+use crate::route::catalog::Catalog;
+use crate::route::catalog::PARTS;
+use crate::route::spread::WINDOW;
 
 /// How long a shard waits for what it does not know yet.
 const WARM_MAX: Duration = Duration::from_secs(5);

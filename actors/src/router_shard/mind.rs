@@ -3,36 +3,56 @@
 //! Called under the shard's lock, for some microseconds. Never: sends anything; what is to be told to those that waited
 //! comes back as [`Letter`]s, posted when the lock is free.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_cluster::{
-    discovery::NodeRecord,
-    stream::{Fault, FaultKind},
-};
-use starling_ids::{BlockHash, Metric, ModelId, RequestId, WorkerId};
-use starling_kv::index::{Holder, Overlap};
-use tokio::sync::{Notify, oneshot};
+use starling_cluster::discovery::NodeRecord;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_ids::BlockHash;
+use starling_ids::Metric;
+use starling_ids::ModelId;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
+use starling_kv::index::Holder;
+use starling_kv::index::Overlap;
+use tokio::sync::Notify;
+use tokio::sync::oneshot;
 
-use super::{NO_SPARE_CAPACITY, Reserved, ShardRules};
-use crate::{
-    generate::{RouteRequest, TENANT, VersionedModel, WISHES},
-    indexer::knowledge::Knowledge,
-    plan::{Seen, SeenAll},
-    route::{
-        catalog::Catalog,
-        desk::{Ask, Decision, Desk, Ticket},
-        desks::Desks,
-        policy::PolicyError,
-        queue::{
-            Claim, Entry, Place, Queue, QueueConfig, Reason, Refusal,
-            rooms::HeldBack,
-            turns::{self, Caches, Waits},
-        },
-        receipt::{Outcome, Receipt},
-        spread::{Spread, SpreadRule},
-        tenant_slots::TenantCap,
-    },
-};
+use super::NO_SPARE_CAPACITY;
+use super::Reserved;
+use super::ShardRules;
+use crate::generate::RouteRequest;
+use crate::generate::TENANT;
+use crate::generate::VersionedModel;
+use crate::generate::WISHES;
+use crate::indexer::knowledge::Knowledge;
+use crate::plan::Seen;
+use crate::plan::SeenAll;
+use crate::route::catalog::Catalog;
+use crate::route::desk::Ask;
+use crate::route::desk::Decision;
+use crate::route::desk::Desk;
+use crate::route::desk::Ticket;
+use crate::route::desks::Desks;
+use crate::route::policy::PolicyError;
+use crate::route::queue::Claim;
+use crate::route::queue::Entry;
+use crate::route::queue::Place;
+use crate::route::queue::Queue;
+use crate::route::queue::QueueConfig;
+use crate::route::queue::Reason;
+use crate::route::queue::Refusal;
+use crate::route::queue::rooms::HeldBack;
+use crate::route::queue::turns::Caches;
+use crate::route::queue::turns::Waits;
+use crate::route::queue::turns;
+use crate::route::receipt::Outcome;
+use crate::route::receipt::Receipt;
+use crate::route::spread::Spread;
+use crate::route::spread::SpreadRule;
+use crate::route::tenant_slots::TenantCap;
 
 /// How often it looks who is silent.
 const SWEEP: Duration = Duration::from_millis(100);

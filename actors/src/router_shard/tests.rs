@@ -4,15 +4,20 @@ mod gateways;
 mod queue;
 mod shards;
 
-use std::{collections::HashMap, time::Duration};
+use std::collections::HashMap;
+use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::{
-    generate::GenerateError,
-    route::queue::QueueConfig,
-    testing::{Rig, TestModel, all, eventually, prompt, spec, within},
-};
+use crate::generate::GenerateError;
+use crate::route::queue::QueueConfig;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
+use crate::testing::within;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_prefix_goes_to_the_worker_that_holds_it() {

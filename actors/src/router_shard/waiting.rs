@@ -4,28 +4,32 @@
 //! that a frozen shard is noticed. Whoever gives a reservation back hands it on in the same step; [`pump`] looks after what no
 //! request tells: reports, new workers, time that is over.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::Weak;
+use std::time::Duration;
 
 use bytes::Bytes;
-use starling_cluster::{
-    stream::{Context, Fault, StreamRx, StreamTx},
-    supervise::StateLock,
-};
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::StreamRx;
+use starling_cluster::stream::StreamTx;
+use starling_cluster::supervise::StateLock;
 use starling_ids::Metric;
-use tokio::{
-    sync::{Notify, oneshot},
-    time::{MissedTickBehavior, interval},
-};
+use tokio::sync::Notify;
+use tokio::sync::oneshot;
+use tokio::time::MissedTickBehavior;
+use tokio::time::interval;
 
-use super::{
-    Outcome, Reserved, hold,
-    mind::{Mind, Verdict},
-    post, restarting,
-};
-use crate::{generate::VersionedModel, route::queue::Place, view::View};
+use super::Outcome;
+use super::Reserved;
+use super::hold;
+use super::mind::Mind;
+use super::mind::Verdict;
+use super::post;
+use super::restarting;
+use crate::generate::VersionedModel;
+use crate::route::queue::Place;
+use crate::view::View;
 
 /// How often those that wait are looked after.
 const LOOK: Duration = Duration::from_millis(10);

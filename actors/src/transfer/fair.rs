@@ -4,10 +4,9 @@
 //! is empty and kept while its next piece is larger. Never: starves a request. Bounds: those of what is pushed.
 //! The method is that of Shreedhar and Varghese, "Efficient Fair Queuing using Deficit Round Robin" (1995).
 
-use std::{
-    collections::{HashMap, VecDeque},
-    hash::Hash,
-};
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::hash::Hash;
 
 #[derive(Debug)]
 struct Queue<T> {

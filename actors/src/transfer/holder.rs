@@ -3,16 +3,25 @@
 //! Called by the transfer agent with what a taker says and with the time. One book for each life of a worker: its pins are
 //! those of that life's pool. Never: forgets a pin; a pin that comes for a ticket that has ended goes back at once.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{AttemptId, Metric, RequestId};
-use starling_kv::{
-    layout::{KvLayout, Mismatch, Verdict},
-    pool::BlockSlot,
-};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::AttemptId;
+use starling_ids::Metric;
+use starling_ids::RequestId;
+use starling_kv::layout::KvLayout;
+use starling_kv::layout::Mismatch;
+use starling_kv::layout::Verdict;
+use starling_kv::pool::BlockSlot;
 
-use super::{End, HolderTicket, Limits, NotOpen, Party, TakerTicket};
+use super::End;
+use super::HolderTicket;
+use super::Limits;
+use super::NotOpen;
+use super::Party;
+use super::TakerTicket;
 
 /// What a taker asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,8 +15,10 @@ mod tests;
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{Incarnation, WorkerId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 use starling_kv::pool::BlockSlot;
 
 /// Names a ticket at the side that has the blocks. A different type than [`TakerTicket`], so that the two are never mixed up.

@@ -5,15 +5,22 @@
 //! that a transport may still write to. A ticket that ends while pieces are under way waits for them, takes nothing more,
 //! and settles when the last one is back.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::time::Duration;
 
-use starling_ids::{AttemptId, RequestId};
+use starling_ids::AttemptId;
+use starling_ids::RequestId;
 use starling_kv::pool::BlockSlot;
 
-use super::{End, Granted, HolderTicket, Limits, NotOpen, Party, TakerTicket, fair::Fair};
+use super::End;
+use super::Granted;
+use super::HolderTicket;
+use super::Limits;
+use super::NotOpen;
+use super::Party;
+use super::TakerTicket;
+use super::fair::Fair;
 
 /// What is wanted of whom.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,12 +1,21 @@
 //! Tickets on both sides, event by event.
 
-use starling_ids::{AttemptId, Incarnation, NodeId, RequestId, WorkerId};
+use starling_ids::AttemptId;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
 
-use super::{
-    holder::{Asked, Holder, HolderEffect, Refusal, Word},
-    taker::{Piece, Taker, TakerEffect, Wanted},
-    *,
-};
+use super::holder::Asked;
+use super::holder::Holder;
+use super::holder::HolderEffect;
+use super::holder::Refusal;
+use super::holder::Word;
+use super::taker::Piece;
+use super::taker::Taker;
+use super::taker::TakerEffect;
+use super::taker::Wanted;
+use super::*;
 
 mod layouts;
 mod world;

@@ -4,32 +4,51 @@
 //! sweep. Locks are held for microseconds and never while something of a ticket is dropped. If the worker's life is over,
 //! its pool, its pins and its tickets are over together.
 
-use std::{
-    collections::HashMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_cluster::supervise::{StateGuard, StateLock, Tasks};
+use starling_cluster::supervise::StateGuard;
+use starling_cluster::supervise::StateLock;
+use starling_cluster::supervise::Tasks;
 use starling_engine::backend::KvMemory;
-use starling_ids::{AttemptId, Metric};
-use starling_kv::{
-    layout::KvLayout,
-    tier::TierReader,
-    transport::{GrantToken, RegionId, Session},
-};
-use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
+use starling_ids::AttemptId;
+use starling_ids::Metric;
+use starling_kv::layout::KvLayout;
+use starling_kv::tier::TierReader;
+use starling_kv::transport::GrantToken;
+use starling_kv::transport::RegionId;
+use starling_kv::transport::Session;
+use tokio::sync::Notify;
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
 
-use super::{AgentShared, flight, raise};
-use crate::{
-    route::split::KvLink,
-    transfer::{
-        End, Granted, HolderTicket, Limits, NotOpen, Party, TakerTicket,
-        holder::{Asked, Holder, HolderEffect, Refusal, Word},
-        taker::{Piece, Taker, TakerEffect, Wanted},
-    },
-    worker::{Arrivals, Blocks, Returns},
-};
+use super::AgentShared;
+use super::flight;
+use super::raise;
+use crate::route::split::KvLink;
+use crate::transfer::End;
+use crate::transfer::Granted;
+use crate::transfer::HolderTicket;
+use crate::transfer::Limits;
+use crate::transfer::NotOpen;
+use crate::transfer::Party;
+use crate::transfer::TakerTicket;
+use crate::transfer::holder::Asked;
+use crate::transfer::holder::Holder;
+use crate::transfer::holder::HolderEffect;
+use crate::transfer::holder::Refusal;
+use crate::transfer::holder::Word;
+use crate::transfer::taker::Piece;
+use crate::transfer::taker::Taker;
+use crate::transfer::taker::TakerEffect;
+use crate::transfer::taker::Wanted;
+use crate::worker::Arrivals;
+use crate::worker::Blocks;
+use crate::worker::Returns;
 
 /// News that wait for a ticket's task: its end, its settling, and renewals, which are left out when it is behind.
 const NEWS_MAX: usize = 8;

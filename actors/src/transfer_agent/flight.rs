@@ -3,23 +3,28 @@
 //! Called by [`super::face`]; calls a session. A [`Flight`] is held by the transfer's task and by every batch of it; the
 //! last of them to let go lands it. So a task that is aborted lands its flight only when no transport writes any more.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::time::Duration;
 
 use starling_ids::Metric;
-use starling_kv::{
-    layout::KvLayout,
-    transport::{Batch, Checksums, Direction, Page, Refusal, TransferError},
-};
+use starling_kv::layout::KvLayout;
+use starling_kv::transport::Batch;
+use starling_kv::transport::Checksums;
+use starling_kv::transport::Direction;
+use starling_kv::transport::Page;
+use starling_kv::transport::Refusal;
+use starling_kv::transport::TransferError;
 
-use super::{
-    face::{KvFace, Leg},
-    reorder::Reorder,
-};
-use crate::transfer::{End, Party, TakerTicket, taker::Piece};
+use super::face::KvFace;
+use super::face::Leg;
+use super::reorder::Reorder;
+use crate::transfer::End;
+use crate::transfer::Party;
+use crate::transfer::TakerTicket;
+use crate::transfer::taker::Piece;
 
 /// How long a transfer may take beside what its bytes need at 64 MiB/s.
 const SLACK: Duration = Duration::from_millis(1_500);

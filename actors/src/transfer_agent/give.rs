@@ -3,23 +3,30 @@
 //! Called by [`super::hold`] for a ticket whose request does not run here. Never: a block before those that come before it in
 //! the chain. Bounds: those of the ticket. Whatever ends the ticket drops what is on its way, and its guards give it back.
 
-use starling_cluster::stream::{StreamRx, StreamTx};
+use starling_cluster::stream::StreamRx;
+use starling_cluster::stream::StreamTx;
 use starling_ids::BlockHash;
 use starling_kv::hash::block_hashes;
-use tokio::{
-    sync::mpsc,
-    time::{MissedTickBehavior, interval},
-};
+use tokio::sync::mpsc;
+use tokio::time::MissedTickBehavior;
+use tokio::time::interval;
 
-use super::{
-    hold::{GrantGuard, Held, STUCK, Work, grant, hear, issue, say},
-    raise::{Filled, raise},
-    wire::Told,
-};
-use crate::{
-    transfer::{End, Limits},
-    worker::{Command, Lent, Watch},
-};
+use super::hold::GrantGuard;
+use super::hold::Held;
+use super::hold::STUCK;
+use super::hold::Work;
+use super::hold::grant;
+use super::hold::hear;
+use super::hold::issue;
+use super::hold::say;
+use super::raise::Filled;
+use super::raise::raise;
+use super::wire::Told;
+use crate::transfer::End;
+use crate::transfer::Limits;
+use crate::worker::Command;
+use crate::worker::Lent;
+use crate::worker::Watch;
 
 /// A chain that is given away.
 struct Giving<'a> {

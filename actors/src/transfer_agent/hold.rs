@@ -3,33 +3,60 @@
 //! Called by links and local opens. One task a ticket, owned by the worker's life. Refusals are typed and come before any
 //! accept. Whatever ends the task, its guards give the pins back, revoke the grants and cancel the sequence.
 
-use std::{
-    sync::{Arc, atomic::Ordering, mpsc::TrySendError},
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::TrySendError;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
-use starling_cluster::stream::{Context, Fault, FaultKind, Incoming, StreamHandler, StreamRx, StreamTx};
-use starling_engine::{StopParams, SubmitError, backend::KvMemory};
-use starling_ids::{Metric, TokenId};
-use starling_kv::{
-    hash::HashSeed,
-    pool::BlockSlot,
-    transport::{Direction, Grant, GrantToken, RegionId, page_sum},
-};
-use tokio::sync::{mpsc, oneshot};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::Incoming;
+use starling_cluster::stream::StreamHandler;
+use starling_cluster::stream::StreamRx;
+use starling_cluster::stream::StreamTx;
+use starling_engine::StopParams;
+use starling_engine::SubmitError;
+use starling_engine::backend::KvMemory;
+use starling_ids::Metric;
+use starling_ids::TokenId;
+use starling_kv::hash::HashSeed;
+use starling_kv::pool::BlockSlot;
+use starling_kv::transport::Direction;
+use starling_kv::transport::Grant;
+use starling_kv::transport::GrantToken;
+use starling_kv::transport::RegionId;
+use starling_kv::transport::page_sum;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 
-use super::{
-    AgentFace,
-    face::KvFace,
-    give, live,
-    wire::{KvAsk, KvOpened, Say, Told},
-};
-use crate::{
-    transfer::{End, Granted, HolderTicket, Limits, holder::Refusal, holder::Word},
-    worker::{AnswerStart, CancelGuard, Command, Delivery, InFlightGuard, Port, Submission, WorkerShared, prepare},
-};
+use super::AgentFace;
+use super::face::KvFace;
+use super::give;
+use super::live;
+use super::wire::KvAsk;
+use super::wire::KvOpened;
+use super::wire::Say;
+use super::wire::Told;
+use crate::transfer::End;
+use crate::transfer::Granted;
+use crate::transfer::HolderTicket;
+use crate::transfer::Limits;
+use crate::transfer::holder::Refusal;
+use crate::transfer::holder::Word;
+use crate::worker::AnswerStart;
+use crate::worker::CancelGuard;
+use crate::worker::Command;
+use crate::worker::Delivery;
+use crate::worker::InFlightGuard;
+use crate::worker::Port;
+use crate::worker::Submission;
+use crate::worker::WorkerShared;
+use crate::worker::prepare;
 
 /// An engine that has not come round for this long is not vouched for.
 pub(super) const STUCK: Duration = Duration::from_secs(10);

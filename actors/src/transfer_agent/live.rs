@@ -5,29 +5,33 @@
 //! with all its tokens. Whatever ends this before leaves the request where it is. A prompt that is computed for the taker
 //! goes the same way: it is handed over with its first token, without a word.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Instant,
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
 
-use starling_cluster::stream::{StreamRx, StreamTx};
+use starling_cluster::stream::StreamRx;
+use starling_cluster::stream::StreamTx;
 use starling_ids::AttemptId;
-use tokio::{
-    sync::mpsc,
-    time::{MissedTickBehavior, interval},
-};
+use tokio::sync::mpsc;
+use tokio::time::MissedTickBehavior;
+use tokio::time::interval;
 
-use super::{
-    hold::{GrantGuard, Held, STUCK, Work, grant, hear, say},
-    wire::Told,
-};
-use crate::{
-    transfer::{End, Limits, holder::Word},
-    worker::{Blocks, Command, Leaving, LentLive},
-};
+use super::hold::GrantGuard;
+use super::hold::Held;
+use super::hold::STUCK;
+use super::hold::Work;
+use super::hold::grant;
+use super::hold::hear;
+use super::hold::say;
+use super::wire::Told;
+use crate::transfer::End;
+use crate::transfer::Limits;
+use crate::transfer::holder::Word;
+use crate::worker::Blocks;
+use crate::worker::Command;
+use crate::worker::Leaving;
+use crate::worker::LentLive;
 
 /// Serves a ticket for the live request that is this attempt here, or without one computes the prompt for the taker.
 pub(super) async fn serve(held: &Held, attempt: Option<AttemptId>, tx: &StreamTx, rx: &mut StreamRx) -> End {

@@ -4,32 +4,40 @@
 //! what came: all of it, the beginning of it, or nothing. Never: an error; the caller computes what did not come.
 //! Bounds: the ticket's lease, renewed while the holder works; the request's own deadline at its caller.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_cluster::{
-    mesh::Mesh,
-    stream::{Context, Opened, StreamTx},
-};
-use starling_ids::{AttemptId, TokenId};
+use starling_cluster::mesh::Mesh;
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Opened;
+use starling_cluster::stream::StreamTx;
+use starling_ids::AttemptId;
+use starling_ids::TokenId;
 use starling_kv::layout::KvLayout;
-use tokio::{
-    sync::{Notify, mpsc},
-    time::timeout,
-};
+use tokio::sync::Notify;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
-use super::{
-    face::{KvFace, News, Way},
-    wire::{KvAsk, KvOpened, Say, Told},
-};
-use crate::{
-    generate::{GenerateFrame, GenerateSpec, KvSource},
-    names,
-    transfer::{End, HolderTicket, Party, TakerTicket, holder::Asked, holder::Word, taker::Wanted},
-    worker::Blocks,
-};
+use super::face::KvFace;
+use super::face::News;
+use super::face::Way;
+use super::wire::KvAsk;
+use super::wire::KvOpened;
+use super::wire::Say;
+use super::wire::Told;
+use crate::generate::GenerateFrame;
+use crate::generate::GenerateSpec;
+use crate::generate::KvSource;
+use crate::names;
+use crate::transfer::End;
+use crate::transfer::HolderTicket;
+use crate::transfer::Party;
+use crate::transfer::TakerTicket;
+use crate::transfer::holder::Asked;
+use crate::transfer::holder::Word;
+use crate::transfer::taker::Wanted;
+use crate::worker::Blocks;
 
 /// Longest wait for the holder's yes or no; it answers at once, so longer means that it is frozen.
 const OPEN_MAX: Duration = Duration::from_millis(1_500);

@@ -7,22 +7,31 @@
 //! Bounds: [`RAISES`] chains at a time for one worker; room as the engine gives it to guests; [`FILLED_MAX`] parts on their way.
 //! Whatever goes wrong, the rest does not come, and the taker computes it.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_engine::backend::{BlockSlot, KvMemory};
-use starling_ids::{BlockHash, Metric, TokenId};
-use starling_kv::{
-    index::Tier,
-    tier::{Reading, TierBlock},
-    transport::page_sum,
-};
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
+use starling_engine::backend::BlockSlot;
+use starling_engine::backend::KvMemory;
+use starling_ids::BlockHash;
+use starling_ids::Metric;
+use starling_ids::TokenId;
+use starling_kv::index::Tier;
+use starling_kv::tier::Reading;
+use starling_kv::tier::TierBlock;
+use starling_kv::transport::page_sum;
+use tokio::sync::Semaphore;
+use tokio::sync::SemaphorePermit;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 
-use super::{face::KvFace, hold::Held};
-use crate::{
-    transfer::Granted,
-    worker::{Blocks, Command, Port, Room, RoomAsk},
-};
+use super::face::KvFace;
+use super::hold::Held;
+use crate::transfer::Granted;
+use crate::worker::Blocks;
+use crate::worker::Command;
+use crate::worker::Port;
+use crate::worker::Room;
+use crate::worker::RoomAsk;
 
 /// Chains that are read at one time for takers of one worker's blocks.
 const RAISES: usize = 8;

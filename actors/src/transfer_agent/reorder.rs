@@ -3,11 +3,12 @@
 //! Called by [`super::flight`] once their bytes were verified and before they count as come. Never: touches a block that
 //! somebody else may read or write; the caller owns those it names. Bounds: room for two blocks.
 
-use starling_engine::backend::{BlockSlot, KvMemory};
-use starling_kv::{
-    layout::{KvLayout, Piece, convert},
-    transport::TransferError,
-};
+use starling_engine::backend::BlockSlot;
+use starling_engine::backend::KvMemory;
+use starling_kv::layout::KvLayout;
+use starling_kv::layout::Piece;
+use starling_kv::layout::convert;
+use starling_kv::transport::TransferError;
 
 /// See the module.
 pub(super) struct Reorder<'a> {
@@ -42,10 +43,9 @@ impl<'a> Reorder<'a> {
 
 #[cfg(test)]
 mod tests {
-    use starling_kv::{
-        layout::{KvDtype, KvOrder},
-        transport::Region,
-    };
+    use starling_kv::layout::KvDtype;
+    use starling_kv::layout::KvOrder;
+    use starling_kv::transport::Region;
 
     use super::*;
 

@@ -1,14 +1,25 @@
 mod rows;
 
-use starling_engine::{EngineKind, KernelChoice, LoadedModel, ModelOptions, StopParams, simulated::SimulatedModel};
-use starling_ids::{ModelId, TokenId, WorkerId};
+use starling_engine::EngineKind;
+use starling_engine::KernelChoice;
+use starling_engine::LoadedModel;
+use starling_engine::ModelOptions;
+use starling_engine::StopParams;
+use starling_engine::simulated::SimulatedModel;
+use starling_ids::ModelId;
+use starling_ids::TokenId;
+use starling_ids::WorkerId;
 use starling_kv::hash::block_hashes;
 
-use crate::{
-    generate::{GenerateFrame, GenerateSpec},
-    route::{receipt::Receipt, split::Role},
-    testing::{Rig, all, eventually, spec, within},
-};
+use crate::generate::GenerateFrame;
+use crate::generate::GenerateSpec;
+use crate::route::receipt::Receipt;
+use crate::route::split::Role;
+use crate::testing::Rig;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::spec;
+use crate::testing::within;
 use std::sync::Arc;
 
 mod guided;

@@ -3,17 +3,20 @@
 //!
 //! These cross nodes as MessagePack. Fields are only ever appended, each with a default.
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{AttemptId, TokenId};
-use starling_kv::{
-    layout::KvLayout,
-    transport::{Descriptor, GrantToken},
-};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::AttemptId;
+use starling_ids::TokenId;
+use starling_kv::layout::KvLayout;
+use starling_kv::transport::Descriptor;
+use starling_kv::transport::GrantToken;
 
-use crate::{
-    generate::{GenerateFrame, GenerateSpec},
-    transfer::{Granted, HolderTicket, holder::Asked, holder::Word},
-};
+use crate::generate::GenerateFrame;
+use crate::generate::GenerateSpec;
+use crate::transfer::Granted;
+use crate::transfer::HolderTicket;
+use crate::transfer::holder::Asked;
+use crate::transfer::holder::Word;
 
 /// The first body of a stream to a worker's KV endpoint.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

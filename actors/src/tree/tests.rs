@@ -1,16 +1,27 @@
 mod supervision;
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
-use starling_engine::{Activations, EngineKind, KernelChoice, LoadedModel, ModelOptions, simulated::SimulatedModel};
+use starling_engine::Activations;
+use starling_engine::EngineKind;
+use starling_engine::KernelChoice;
+use starling_engine::LoadedModel;
+use starling_engine::ModelOptions;
+use starling_engine::simulated::SimulatedModel;
 use starling_ids::ModelId;
 use starling_kv::hash::block_hashes;
 
-use crate::{
-    generate::GenerateSpec,
-    testing::{Rig, TestModel, all, eventually, prompt, spec, within},
-};
+use crate::generate::GenerateSpec;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
+use crate::testing::within;
 
 /// A router with a client, and two nodes that compute, all in one process but each a node of its own: streams
 /// between them go over links.

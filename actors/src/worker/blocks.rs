@@ -4,17 +4,22 @@
 //! [`Blocks`], whose drop gives it back: whoever is aborted, wherever, leaks none. Never: waits.
 //! Bounds: the engine lends at most half of its pool; one watch per open ticket.
 
-use std::sync::{Arc, mpsc::SyncSender};
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
 
-use starling_engine::{Engine, Waker, backend::BlockSlot};
-use starling_ids::{BlockHash, TokenId};
-use starling_kv::{hash::HashSeed, pool::ReturnBin};
-use tokio::sync::{mpsc, oneshot};
+use starling_engine::Engine;
+use starling_engine::Waker;
+use starling_engine::backend::BlockSlot;
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
+use starling_kv::hash::HashSeed;
+use starling_kv::pool::ReturnBin;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 
-use super::{
-    ledger::RequestKey,
-    port::{Command, Submission},
-};
+use super::ledger::RequestKey;
+use super::port::Command;
+use super::port::Submission;
 
 /// Blocks that nobody holds any more, on their way back to the engine.
 #[derive(Debug)]

@@ -3,32 +3,54 @@
 //! Called by links and local opens, on the runtime. Registered once per worker for the life of the node; the seat
 //! leads to the worker's present life. Bounds: the command channel; the engine's queue says the last word.
 
-use std::{
-    sync::{Arc, atomic::Ordering, mpsc::TrySendError},
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::TrySendError;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
-use starling_cluster::stream::{Context, Fault, FaultKind, Incoming, StreamHandler};
-use starling_engine::{SubmitError, sidecar::Dialect};
-use starling_ids::{Metric, TokenId};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::Incoming;
+use starling_cluster::stream::StreamHandler;
+use starling_engine::SubmitError;
+use starling_engine::sidecar::Dialect;
+use starling_ids::Metric;
+use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::{Instant, timeout},
-};
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tokio::time::timeout;
 
-use super::{
-    WorkerShared,
-    forward::{InFlightGuard, RequestStream, Subscription, TypedEnd, Wish, forward, publish},
-    guide::prepare,
-    ledger::RequestKey,
-    port::{AnswerStart, CancelGuard, Command, Delivery, Port, Submission, Subscribed},
-    source::{self, Sourced},
-    takeover::{self, Arriving},
-};
-use crate::generate::{Accepted, GUIDE, GenerateSpec, WorkerRequest};
+use super::WorkerShared;
+use super::forward::InFlightGuard;
+use super::forward::RequestStream;
+use super::forward::Subscription;
+use super::forward::TypedEnd;
+use super::forward::Wish;
+use super::forward::forward;
+use super::forward::publish;
+use super::guide::prepare;
+use super::ledger::RequestKey;
+use super::port::AnswerStart;
+use super::port::CancelGuard;
+use super::port::Command;
+use super::port::Delivery;
+use super::port::Port;
+use super::port::Submission;
+use super::port::Subscribed;
+use super::source::Sourced;
+use super::source;
+use super::takeover::Arriving;
+use super::takeover;
+use crate::generate::Accepted;
+use crate::generate::GUIDE;
+use crate::generate::GenerateSpec;
+use crate::generate::WorkerRequest;
 
 /// Most answers of one request.
 const CHOICES_MAX: u32 = 16;

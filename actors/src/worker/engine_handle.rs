@@ -1,22 +1,22 @@
 //! Starts and stops the engine thread. A thread cannot be killed, so a hung one is abandoned.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-        mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel},
-    },
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Receiver;
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::mpsc::SyncSender;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
 
 use starling_engine::stall::CHECK_INTERVAL;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
 
-use super::{
-    engine_thread::{EngineArgs, run},
-    port::Command,
-    watchdog::Watchdog,
-};
+use super::engine_thread::EngineArgs;
+use super::engine_thread::run;
+use super::port::Command;
+use super::watchdog::Watchdog;
 
 /// Engines per worker, including abandoned ones. Each holds a KV pool until its thread exits.
 pub(super) const ENGINES_MAX: usize = 3;

@@ -5,46 +5,65 @@
 //! Bounds: [`super::port::COMMANDS_MAX`] commands; the engine's own limits on sequences.
 //! If it dies: the actor hears of it and fails, every outbox closes, streams end with a typed fault.
 
-use std::{
-    collections::HashMap,
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-        mpsc::{Receiver, RecvTimeoutError, TryRecvError},
-    },
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
+use std::panic::catch_unwind;
+use std::sync::Arc;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Receiver;
+use std::sync::mpsc::RecvTimeoutError;
+use std::sync::mpsc::TryRecvError;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_cluster::{
-    stream::{Fault, FaultKind},
-    supervise::Tasks,
-};
-use starling_engine::{
-    Capabilities, Engine, EngineLimits, LoadedModel, SequenceDelta, SequenceFault, SequenceId, SequenceRequest,
-    StepOutput, SubmitError,
-    contract::Carried,
-    simulated::faults::{FaultSwitch, Faulty},
-    stall::report_progress,
-};
-use starling_ids::{Incarnation, WorkerId};
-use starling_kv::tier::{TierOptions, TierStats};
-use tokio::sync::{mpsc, watch};
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::supervise::Tasks;
+use starling_engine::Capabilities;
+use starling_engine::Engine;
+use starling_engine::EngineLimits;
+use starling_engine::LoadedModel;
+use starling_engine::SequenceDelta;
+use starling_engine::SequenceFault;
+use starling_engine::SequenceId;
+use starling_engine::SequenceRequest;
+use starling_engine::StepOutput;
+use starling_engine::SubmitError;
+use starling_engine::contract::Carried;
+use starling_engine::simulated::faults::FaultSwitch;
+use starling_engine::simulated::faults::Faulty;
+use starling_engine::stall::report_progress;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
+use starling_kv::tier::TierOptions;
+use starling_kv::tier::TierStats;
+use tokio::sync::mpsc;
+use tokio::sync::watch;
 
-use super::{
-    blocks::{Blocks, Lending, Returns},
-    leaving::{Departures, Luggage, TakenOver},
-    ledger::{Applied, Ledger, RequestKey},
-    meter::Meter,
-    port::{AnswerStart, Cancels, Command, Delivery, Submission},
-    publisher::Publisher,
-    watchdog::Watchdog,
-};
-use crate::{
-    report::LoadReport,
-    transfer::Party,
-    transfer_agent::{AgentShared, KvFace, Place},
-};
+use super::blocks::Blocks;
+use super::blocks::Lending;
+use super::blocks::Returns;
+use super::leaving::Departures;
+use super::leaving::Luggage;
+use super::leaving::TakenOver;
+use super::ledger::Applied;
+use super::ledger::Ledger;
+use super::ledger::RequestKey;
+use super::meter::Meter;
+use super::port::AnswerStart;
+use super::port::Cancels;
+use super::port::Command;
+use super::port::Delivery;
+use super::port::Submission;
+use super::publisher::Publisher;
+use super::watchdog::Watchdog;
+use crate::report::LoadReport;
+use crate::transfer::Party;
+use crate::transfer_agent::AgentShared;
+use crate::transfer_agent::KvFace;
+use crate::transfer_agent::Place;
 
 /// Longest wait for a command while an engine says it is idle with requests in it.
 const RECHECK: Duration = Duration::from_millis(20);

@@ -5,29 +5,35 @@
 //! the sequences are cancelled unless they ended, and the client sees a typed end. While the worker wants to be rid of its
 //! requests, clients that can are asked now and then to go elsewhere.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
-use starling_cluster::stream::{Fault, FaultKind, StreamRx, StreamTx};
-use tokio::{
-    sync::{mpsc, watch},
-    time::{Instant, MissedTickBehavior, interval_at, sleep_until},
-};
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::StreamRx;
+use starling_cluster::stream::StreamTx;
+use tokio::sync::mpsc;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio::time::MissedTickBehavior;
+use tokio::time::interval_at;
+use tokio::time::sleep_until;
 
-use super::{
-    WorkerShared,
-    leaving::LiveEntry,
-    port::{CancelGuard, Command, Delivery, Port},
-    publisher::{SubscriberId, encode},
-};
-use crate::{
-    generate::{NO_DEADLINE, WayNote},
-    report::{LoadReport, WorkerNews},
-};
+use super::WorkerShared;
+use super::leaving::LiveEntry;
+use super::port::CancelGuard;
+use super::port::Command;
+use super::port::Delivery;
+use super::port::Port;
+use super::publisher::SubscriberId;
+use super::publisher::encode;
+use crate::generate::NO_DEADLINE;
+use crate::generate::WayNote;
+use crate::report::LoadReport;
+use crate::report::WorkerNews;
 
 /// How often a silent request stream shows that its worker is alive; well below the reader's inactivity limit.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);

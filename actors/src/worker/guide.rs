@@ -3,16 +3,18 @@
 //! Called by the doors of requests and of tickets that compute. What cannot be followed is refused here, as the client's fault.
 //! Bounds: [`WAIT_MAX`]; how many may wait for the compiler is the engine's to say.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_cluster::stream::{Fault, FaultKind};
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
 use starling_engine::Guide;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
-use super::{
-    WorkerShared,
-    doors::{overloaded, refusal},
-};
+use super::WorkerShared;
+use super::doors::overloaded;
+use super::doors::refusal;
 
 /// Well below what a client waits for a worker's yes or no.
 const WAIT_MAX: Duration = Duration::from_secs(5);

@@ -5,24 +5,29 @@
 //! here between two steps: every token that it has goes to its client first, its last blocks go to the taker.
 //! Never: hands a request over twice. Bounds: one entry a request, one watch a ticket; [`TOGETHER_MAX`] for others to go with.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_engine::{Engine, contract::HandedOver};
-use starling_ids::{AttemptId, RequestId, TokenId};
+use starling_engine::Engine;
+use starling_engine::contract::HandedOver;
+use starling_ids::AttemptId;
+use starling_ids::RequestId;
+use starling_ids::TokenId;
 use tokio::sync::mpsc;
 
-use super::{
-    blocks::{Blocks, Returns},
-    ledger::{Ledger, RequestKey},
-    port::{Delivery, Submission},
-};
+use super::blocks::Blocks;
+use super::blocks::Returns;
+use super::ledger::Ledger;
+use super::ledger::RequestKey;
+use super::port::Delivery;
+use super::port::Submission;
 
 /// The live requests of one life of a worker by what others call them.
 #[derive(Debug, Default)]

@@ -6,7 +6,9 @@
 
 use std::collections::HashMap;
 
-use starling_engine::{FinishReason, SequenceDelta, SequenceId};
+use starling_engine::FinishReason;
+use starling_engine::SequenceDelta;
+use starling_engine::SequenceId;
 
 use crate::generate::GenerateFrame;
 

@@ -5,13 +5,18 @@
 
 use std::time::Duration;
 
-use starling_engine::{EngineLoad, Measured};
-use starling_ids::{Metric, WorkerId};
-use starling_kv::tier::{TierLoad, TierStats};
+use starling_engine::EngineLoad;
+use starling_engine::Measured;
+use starling_ids::Metric;
+use starling_ids::WorkerId;
+use starling_kv::tier::TierLoad;
+use starling_kv::tier::TierStats;
 use tokio::sync::watch;
 
-use super::rates::{RateBook, StepFacts};
-use crate::{report::LoadReport, route::below::TierRates};
+use super::rates::RateBook;
+use super::rates::StepFacts;
+use crate::report::LoadReport;
+use crate::route::below::TierRates;
 
 /// What was measured so far.
 #[derive(Debug)]

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use crate::route::{rates::Rates, split::KvLink};
+use crate::route::rates::Rates;
+use crate::route::split::KvLink;
 
 /// What a ticket costs besides its bytes, milliseconds.
 const TICKET_MS: f64 = 5.0;

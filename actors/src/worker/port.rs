@@ -3,31 +3,45 @@
 //! The command channel is bounded; a cancel never needs room in it, since it is a mark beside the channel and
 //! a live request is marked at most once. Built by the worker actor for each of its lives.
 
-use std::sync::{
-    Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-    atomic::{AtomicBool, AtomicU64, Ordering},
-    mpsc::SyncSender,
-};
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::OnceLock;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::SyncSender;
 
 use bytes::Bytes;
-use starling_cluster::{stream::Fault, supervise::Tasks};
-use starling_engine::{EngineLimits, Guide, SamplingParams, StopParams, SubmitError};
+use starling_cluster::stream::Fault;
+use starling_cluster::supervise::Tasks;
+use starling_engine::EngineLimits;
+use starling_engine::Guide;
+use starling_engine::SamplingParams;
+use starling_engine::StopParams;
+use starling_engine::SubmitError;
 use starling_ids::TokenId;
-use starling_kv::{hash::HashSeed, tier::TierStats};
-use tokio::sync::{mpsc, oneshot, watch};
+use starling_kv::hash::HashSeed;
+use starling_kv::tier::TierStats;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
 
-use super::{
-    blocks::{Arrived, RoomAsk, Watch},
-    leaving::{Leaving, Lives, TakenOver},
-    ledger::RequestKey,
-    publisher::SubscriberId,
-    watchdog::Watchdog,
-};
-use crate::{
-    generate::GenerateFrame,
-    report::{BucketAsk, LoadReport, Subscribe},
-    transfer_agent::KvFace,
-};
+use super::blocks::Arrived;
+use super::blocks::RoomAsk;
+use super::blocks::Watch;
+use super::leaving::Leaving;
+use super::leaving::Lives;
+use super::leaving::TakenOver;
+use super::ledger::RequestKey;
+use super::publisher::SubscriberId;
+use super::watchdog::Watchdog;
+use crate::generate::GenerateFrame;
+use crate::report::BucketAsk;
+use crate::report::LoadReport;
+use crate::report::Subscribe;
+use crate::transfer_agent::KvFace;
 
 /// Commands that wait for the engine thread; it takes all of them between two steps.
 pub(crate) const COMMANDS_MAX: usize = 1_024;

@@ -6,25 +6,29 @@
 //! digests of what the engine really holds, and on request what is in the buckets that differ.
 //! Bounds: [`KEPT_BYTES`] of batches kept, [`QUEUE_FRAMES`] frames a subscriber beyond its inventory, [`SUBSCRIBERS_MAX`] subscribers.
 
-use std::{
-    collections::VecDeque,
-    time::{Duration, Instant},
-};
+use std::collections::VecDeque;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
-use starling_ids::{BlockHash, Incarnation, WorkerId};
-use starling_kv::{
-    events::{EventBatch, KvEvent},
-    hash::BucketDigests,
-    index::Tier,
-    tier::TierInventory,
-};
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
+use starling_kv::events::EventBatch;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::BucketDigests;
+use starling_kv::index::Tier;
+use starling_kv::tier::TierInventory;
 use tokio::sync::mpsc;
 
-use crate::report::{
-    BUCKET_PART_BLOCKS, BucketAsk, BucketPart, CacheDigests, INVENTORY_PART_BLOCKS, InventoryPart, Subscribe,
-    WorkerNews,
-};
+use crate::report::BUCKET_PART_BLOCKS;
+use crate::report::BucketAsk;
+use crate::report::BucketPart;
+use crate::report::CacheDigests;
+use crate::report::INVENTORY_PART_BLOCKS;
+use crate::report::InventoryPart;
+use crate::report::Subscribe;
+use crate::report::WorkerNews;
 
 /// Frames that wait for a subscriber; one a step, so some seconds of a busy engine.
 pub(crate) const QUEUE_FRAMES: usize = 1_024;

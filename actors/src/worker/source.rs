@@ -4,31 +4,45 @@
 //! or only gives what it has cached. Whatever does not come is computed here: the request never fails because of its
 //! source. Never: tells a client a token twice. Bounds: one task a request, owned by the worker's life.
 
-use std::{
-    sync::{Arc, mpsc::TrySendError},
-    time::Instant,
-};
+use std::sync::Arc;
+use std::sync::mpsc::TrySendError;
+use std::time::Instant;
 
-use starling_cluster::stream::{Context, Fault, FaultKind};
-use starling_engine::{FinishReason, SubmitError};
-use starling_ids::{Metric, TokenId};
-use starling_kv::hash::{HashSeed, block_hashes};
-use tokio::sync::{mpsc, oneshot};
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_engine::FinishReason;
+use starling_engine::SubmitError;
+use starling_ids::Metric;
+use starling_ids::TokenId;
+use starling_kv::hash::HashSeed;
+use starling_kv::hash::block_hashes;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 
-use super::{
-    WorkerShared,
-    blocks::{Arrived, Blocks, Room, RoomAsk},
-    doors::refusal,
-    leaving::{Luggage, TakenOver},
-    ledger::RequestKey,
-    patience::Known,
-    port::{AnswerStart, Command, Delivery, Port, Submission},
-};
-use crate::{
-    generate::{GenerateFrame, GenerateSpec, KvSource},
-    transfer::End,
-    transfer_agent::{Heard, KvFace, Pull, pull},
-};
+use super::WorkerShared;
+use super::blocks::Arrived;
+use super::blocks::Blocks;
+use super::blocks::Room;
+use super::blocks::RoomAsk;
+use super::doors::refusal;
+use super::leaving::Luggage;
+use super::leaving::TakenOver;
+use super::ledger::RequestKey;
+use super::patience::Known;
+use super::port::AnswerStart;
+use super::port::Command;
+use super::port::Delivery;
+use super::port::Port;
+use super::port::Submission;
+use crate::generate::GenerateFrame;
+use crate::generate::GenerateSpec;
+use crate::generate::KvSource;
+use crate::transfer::End;
+use crate::transfer_agent::Heard;
+use crate::transfer_agent::KvFace;
+use crate::transfer_agent::Pull;
+use crate::transfer_agent::pull;
 
 /// A request and where its first blocks are.
 pub(crate) struct Sourced {

@@ -5,34 +5,45 @@
 //! costs nothing: the request goes on where it is, and its client is told that it was not taken. After it, what did not come
 //! is computed here. Never: tells a client a token of the other worker. Bounds: one task a request, owned by the worker's life.
 
-use std::{
-    sync::{Arc, mpsc::TrySendError},
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::mpsc::TrySendError;
+use std::time::Duration;
 
 use futures::future::try_join_all;
-use starling_cluster::stream::{Context, Fault, FaultKind};
-use starling_ids::{BlockHash, TokenId};
-use starling_kv::hash::{HashSeed, block_hashes};
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::Instant,
-};
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
+use starling_kv::hash::HashSeed;
+use starling_kv::hash::block_hashes;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use super::{
-    WorkerShared,
-    blocks::{Arrived, Room, RoomAsk},
-    doors::refusal,
-    leaving::{Coming, Luggage, TakenOver},
-    ledger::RequestKey,
-    port::{AnswerStart, Command, Delivery, Port, Submission},
-    source::busy,
-};
-use crate::{
-    generate::{GenerateSpec, KvSource, Moves},
-    transfer::End,
-    transfer_agent::{Heard, KvFace, Pull, pull},
-};
+use super::WorkerShared;
+use super::blocks::Arrived;
+use super::blocks::Room;
+use super::blocks::RoomAsk;
+use super::doors::refusal;
+use super::leaving::Coming;
+use super::leaving::Luggage;
+use super::leaving::TakenOver;
+use super::ledger::RequestKey;
+use super::port::AnswerStart;
+use super::port::Command;
+use super::port::Delivery;
+use super::port::Port;
+use super::port::Submission;
+use super::source::busy;
+use crate::generate::GenerateSpec;
+use crate::generate::KvSource;
+use crate::generate::Moves;
+use crate::transfer::End;
+use crate::transfer_agent::Heard;
+use crate::transfer_agent::KvFace;
+use crate::transfer_agent::Pull;
+use crate::transfer_agent::pull;
 
 /// Blocks that a request may fill while it is on its way; one that fills more is handed over before.
 const EXTRA_BLOCKS: usize = 6;

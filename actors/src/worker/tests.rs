@@ -2,16 +2,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use starling_cluster::stream::{Context, FaultKind, Incoming, StreamError, StreamHandler};
+use starling_cluster::stream::Context;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::Incoming;
+use starling_cluster::stream::StreamError;
+use starling_cluster::stream::StreamHandler;
 use starling_engine::FinishReason;
 use starling_ids::RequestId;
 
 use super::*;
-use crate::{
-    generate::{GenerateError, WorkerRequest},
-    route::queue::QueueConfig,
-    testing::{ERROR_TOKEN, PANIC_TOKEN, Rig, TestModel, all, eventually, prompt, spec, within},
-};
+use crate::generate::GenerateError;
+use crate::generate::WorkerRequest;
+use crate::route::queue::QueueConfig;
+use crate::testing::ERROR_TOKEN;
+use crate::testing::PANIC_TOKEN;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
+use crate::testing::within;
 
 fn restarted(rig: &Rig, path: &str) -> impl FnMut() -> bool {
     let (book, path) = (rig.mesh.book().clone(), path.to_owned());

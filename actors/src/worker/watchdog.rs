@@ -1,14 +1,14 @@
 //! Detects an engine thread that has stopped making progress.
 
-use std::{
-    sync::{
-        atomic::{AtomicBool, AtomicU64, Ordering},
-        mpsc::SyncSender,
-    },
-    time::Duration,
-};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
 
-use starling_engine::stall::{CHECK_INTERVAL, Heartbeat, StallTimer};
+use starling_engine::stall::CHECK_INTERVAL;
+use starling_engine::stall::Heartbeat;
+use starling_engine::stall::StallTimer;
 
 use super::port::Command;
 

@@ -1,12 +1,21 @@
 //! What must hold: every byte where it belongs, sums equal to the host's, nothing outside its memory touched.
 
-use starling_cuda::{CudaError, DeviceMemory, End, Gpu, Span, Staging, Stream};
+use starling_cuda::CudaError;
+use starling_cuda::DeviceMemory;
+use starling_cuda::End;
+use starling_cuda::Gpu;
+use starling_cuda::Span;
+use starling_cuda::Staging;
+use starling_cuda::Stream;
 use starling_kv::transport::page_sum;
 
-use crate::{
-    Outcome,
-    work::{PATIENCE, awaited, back, check, pattern, scattered},
-};
+use crate::Outcome;
+use crate::work::PATIENCE;
+use crate::work::awaited;
+use crate::work::back;
+use crate::work::check;
+use crate::work::pattern;
+use crate::work::scattered;
 
 const PAGE: u64 = 16 << 10;
 const PLACES: u64 = 4096;

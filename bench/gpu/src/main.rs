@@ -13,7 +13,8 @@ mod work;
 
 use std::process::ExitCode;
 
-use starling_cuda::{CudaError, Gpu};
+use starling_cuda::CudaError;
+use starling_cuda::Gpu;
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 

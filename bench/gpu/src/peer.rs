@@ -2,12 +2,21 @@
 
 use std::process::Command;
 
-use starling_cuda::{DeviceMemory, End, Gpu, PeerMemory, Span, Stream};
+use starling_cuda::DeviceMemory;
+use starling_cuda::End;
+use starling_cuda::Gpu;
+use starling_cuda::PeerMemory;
+use starling_cuda::Span;
+use starling_cuda::Stream;
 
-use crate::{
-    Outcome,
-    work::{PATIENCE, awaited, check, median, pattern, rate, scattered},
-};
+use crate::Outcome;
+use crate::work::PATIENCE;
+use crate::work::awaited;
+use crate::work::check;
+use crate::work::median;
+use crate::work::pattern;
+use crate::work::rate;
+use crate::work::scattered;
 
 const PAGE: u64 = 16 << 10;
 const PLACES: u64 = 16_384;

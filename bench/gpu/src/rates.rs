@@ -1,19 +1,29 @@
 //! How fast pages move beside plain copies of the driver, and how soon the end of work is known.
 
-use std::{
-    pin::pin,
-    sync::Arc,
-    task::{Context, Wake, Waker},
-    thread::{self, Thread},
-    time::Instant,
-};
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Context;
+use std::task::Wake;
+use std::task::Waker;
+use std::thread::Thread;
+use std::thread;
+use std::time::Instant;
 
-use starling_cuda::{DeviceMemory, End, Gpu, Span, Staging, Stream};
+use starling_cuda::DeviceMemory;
+use starling_cuda::End;
+use starling_cuda::Gpu;
+use starling_cuda::Span;
+use starling_cuda::Staging;
+use starling_cuda::Stream;
 
-use crate::{
-    Outcome,
-    work::{PATIENCE, awaited, back, check, median, rate, scattered},
-};
+use crate::Outcome;
+use crate::work::PATIENCE;
+use crate::work::awaited;
+use crate::work::back;
+use crate::work::check;
+use crate::work::median;
+use crate::work::rate;
+use crate::work::scattered;
 
 const TOTAL: u64 = 64 << 20;
 

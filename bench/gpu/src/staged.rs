@@ -1,16 +1,34 @@
 //! From one GPU memory to another over a transport that knows nothing of GPUs: gathered, moved, verified, scattered.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_cuda::{DeviceMemory, End, Gpu, Span, Staging, Stream};
-use starling_kv::transport::{
-    Batch, Checksums, Direction, Fabric, FabricConfig, Grant, GrantToken, HostId, Page, TransportKind,
-};
+use starling_cuda::DeviceMemory;
+use starling_cuda::End;
+use starling_cuda::Gpu;
+use starling_cuda::Span;
+use starling_cuda::Staging;
+use starling_cuda::Stream;
+use starling_kv::transport::Batch;
+use starling_kv::transport::Checksums;
+use starling_kv::transport::Direction;
+use starling_kv::transport::Fabric;
+use starling_kv::transport::FabricConfig;
+use starling_kv::transport::Grant;
+use starling_kv::transport::GrantToken;
+use starling_kv::transport::HostId;
+use starling_kv::transport::Page;
+use starling_kv::transport::TransportKind;
 
-use crate::{
-    Outcome,
-    work::{PATIENCE, awaited, back, check, median, pattern, rate, scattered},
-};
+use crate::Outcome;
+use crate::work::PATIENCE;
+use crate::work::awaited;
+use crate::work::back;
+use crate::work::check;
+use crate::work::median;
+use crate::work::pattern;
+use crate::work::rate;
+use crate::work::scattered;
 
 const PAGE: u64 = 16 << 10;
 const PAGES: u64 = 2000;

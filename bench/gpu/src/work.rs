@@ -1,8 +1,10 @@
 //! The work that every part does: patterns, scattered pages, medians.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_cuda::{Fence, Span};
+use starling_cuda::Fence;
+use starling_cuda::Span;
 
 use crate::Outcome;
 

@@ -3,24 +3,30 @@
 //! A stream gets one event a token, each in a write of its own, as from an engine that steps; without `--step-ms` steps
 //! take no time. All else that routers ask of a worker gets an empty object.
 
-use std::{
-    convert::Infallible,
-    net::SocketAddr,
-    pin::Pin,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Either, Full};
-use hyper::{Request, Response, body::Frame, body::Incoming, header::CONTENT_TYPE, service::service_fn};
+use http_body_util::BodyExt;
+use http_body_util::Either;
+use http_body_util::Full;
+use hyper::Request;
+use hyper::Response;
+use hyper::body::Frame;
+use hyper::body::Incoming;
+use hyper::header::CONTENT_TYPE;
+use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use serde_json::{Value, json};
-use tokio::{
-    net::TcpListener,
-    task::LocalSet,
-    time::{Instant, Sleep},
-};
+use serde_json::Value;
+use serde_json::json;
+use tokio::net::TcpListener;
+use tokio::task::LocalSet;
+use tokio::time::Instant;
+use tokio::time::Sleep;
 
 use crate::Failure;
 

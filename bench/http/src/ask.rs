@@ -3,24 +3,28 @@
 //! At a fixed rate a request that has to wait for a free connection counts that wait: a slow gateway must not slow its
 //! own measurement.
 
-use std::{
-    cell::RefCell,
-    net::SocketAddr,
-    rc::Rc,
-    time::{Duration, Instant},
-};
+use std::cell::RefCell;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper::{Request, client::conn::http1::SendRequest, header::CONTENT_TYPE, header::HOST};
+use http_body_util::BodyExt;
+use http_body_util::Full;
+use hyper::Request;
+use hyper::client::conn::http1::SendRequest;
+use hyper::header::CONTENT_TYPE;
+use hyper::header::HOST;
 use hyper_util::rt::TokioIo;
 use serde_json::json;
-use tokio::{net::TcpStream, task::LocalSet};
+use tokio::net::TcpStream;
+use tokio::task::LocalSet;
 
-use crate::{
-    Failure, flag,
-    prompts::{Prompts, Wanted},
-};
+use crate::Failure;
+use crate::flag;
+use crate::prompts::Prompts;
+use crate::prompts::Wanted;
 
 /// What to do, from the command line.
 #[derive(Debug)]

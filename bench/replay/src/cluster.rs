@@ -10,28 +10,44 @@ mod routing;
 mod serving;
 mod waiting;
 
-use std::{cmp::Reverse, collections::BinaryHeap, sync::Arc, time::Duration};
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_actors::route::{
-    desk::{Desk, Ticket},
-    fleet::{Heard, Places, Standing},
-    policy::PolicyError,
-    queue::Queue,
-};
-use starling_engine::{
-    EngineError, EngineKind, LoadError, LoadedModel, ModelOptions,
-    simulated::{SimulatedModel, Timing},
-};
-use starling_ids::{BlockHash, Incarnation, ModelId, NameError, NodeId, TokenId, WorkerId};
-use starling_kv::{
-    events::KvEvent,
-    hash::HashSeed,
-    index::{IndexError, IndexLimits, PrefixIndex},
-};
+use starling_actors::route::desk::Desk;
+use starling_actors::route::desk::Ticket;
+use starling_actors::route::fleet::Heard;
+use starling_actors::route::fleet::Places;
+use starling_actors::route::fleet::Standing;
+use starling_actors::route::policy::PolicyError;
+use starling_actors::route::queue::Queue;
+use starling_engine::EngineError;
+use starling_engine::EngineKind;
+use starling_engine::LoadError;
+use starling_engine::LoadedModel;
+use starling_engine::ModelOptions;
+use starling_engine::simulated::SimulatedModel;
+use starling_engine::simulated::Timing;
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::ModelId;
+use starling_ids::NameError;
+use starling_ids::NodeId;
+use starling_ids::TokenId;
+use starling_ids::WorkerId;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::index::IndexError;
+use starling_kv::index::IndexLimits;
+use starling_kv::index::PrefixIndex;
 use thiserror::Error;
 
-use super::{setup::Setup, trace::Asked, worker::SimWorker};
-use clock::{Due, Event};
+use super::setup::Setup;
+use super::trace::Asked;
+use super::worker::SimWorker;
+use clock::Due;
+use clock::Event;
 use waiting::Waiter;
 
 /// A worker queues so many; nobody is refused for want of a place in the queue.

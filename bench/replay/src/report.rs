@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{
-    cluster::{Run, Served, alone_ms},
-    setup::Setup,
-};
+use super::cluster::Run;
+use super::cluster::Served;
+use super::cluster::alone_ms;
+use super::setup::Setup;
 
 /// Bounds that a good answer keeps.
 #[derive(Debug, Clone, Copy, Serialize)]

@@ -4,10 +4,9 @@
 
 use std::time::Duration;
 
-use starling_actors::route::{
-    policy::{PolicyConfig, PolicyName},
-    queue::QueueConfig,
-};
+use starling_actors::route::policy::PolicyConfig;
+use starling_actors::route::policy::PolicyName;
+use starling_actors::route::queue::QueueConfig;
 use starling_engine::simulated::Timing;
 
 /// Tokens per block.

@@ -8,12 +8,16 @@ use std::time::Duration;
 use serde::Serialize;
 use starling_actors::route::policy::PolicyName;
 
-use super::{
-    cluster::{Cluster, SimError},
-    report::{Slo, Summary, summary},
-    setup::Setup,
-    trace::{Asked, rate, seen_before, stretched},
-};
+use super::cluster::Cluster;
+use super::cluster::SimError;
+use super::report::Slo;
+use super::report::Summary;
+use super::report::summary;
+use super::setup::Setup;
+use super::trace::Asked;
+use super::trace::rate;
+use super::trace::seen_before;
+use super::trace::stretched;
 
 /// At which pace requests come.
 #[derive(Debug, Clone, Copy, PartialEq)]

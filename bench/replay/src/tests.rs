@@ -1,16 +1,26 @@
-use std::{io::Write, time::Duration};
+use std::io::Write;
+use std::time::Duration;
 
 use starling_actors::route::policy::PolicyName;
 
-use super::{
-    cluster::{Cluster, Run},
-    plot::svg,
-    report::{Slo, Summary, summary},
-    setup::{Faults, Setup},
-    sweep::{Pace, Sweep},
-    trace::{Asked, Piece, mooncake, seen_before},
-    workload::{Agents, Sessions, agents, sessions},
-};
+use super::cluster::Cluster;
+use super::cluster::Run;
+use super::plot::svg;
+use super::report::Slo;
+use super::report::Summary;
+use super::report::summary;
+use super::setup::Faults;
+use super::setup::Setup;
+use super::sweep::Pace;
+use super::sweep::Sweep;
+use super::trace::Asked;
+use super::trace::Piece;
+use super::trace::mooncake;
+use super::trace::seen_before;
+use super::workload::Agents;
+use super::workload::Sessions;
+use super::workload::agents;
+use super::workload::sessions;
 
 fn small() -> Setup {
     Setup { workers: 4, gateways: 2, blocks: 4_096, sequences: 64, step_tokens: 2_048, ..Setup::default() }

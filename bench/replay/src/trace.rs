@@ -3,7 +3,10 @@
 //! A prompt is a list of pieces, each a made-up text that is the same wherever its number is the same. A request may
 //! go on from another one: then its prompt begins with that one's prompt and answer, and it comes when that has ended.
 
-use std::{collections::HashSet, fs, path::Path, time::Duration};
+use std::collections::HashSet;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
 
 use serde::Deserialize;
 use starling_ids::TokenId;

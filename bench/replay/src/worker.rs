@@ -4,15 +4,20 @@
 
 use std::time::Duration;
 
-use starling_actors::{
-    report::LoadReport,
-    worker::rates::{RateBook, StepFacts},
-};
-use starling_engine::{
-    Engine, EngineError, EngineLoad, SequenceId, SequenceRequest, StepOutput, SubmitError, core::CoreEngine,
-    simulated::SimBackend,
-};
-use starling_ids::{Incarnation, WorkerId};
+use starling_actors::report::LoadReport;
+use starling_actors::worker::rates::RateBook;
+use starling_actors::worker::rates::StepFacts;
+use starling_engine::Engine;
+use starling_engine::EngineError;
+use starling_engine::EngineLoad;
+use starling_engine::SequenceId;
+use starling_engine::SequenceRequest;
+use starling_engine::StepOutput;
+use starling_engine::SubmitError;
+use starling_engine::core::CoreEngine;
+use starling_engine::simulated::SimBackend;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 
 /// A worker that has told nothing for this long tells again.
 const HEARTBEAT: Duration = Duration::from_millis(500);

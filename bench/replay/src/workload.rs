@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
-use super::trace::{Asked, Piece, mix};
+use super::trace::Asked;
+use super::trace::Piece;
+use super::trace::mix;
 
 /// Conversations of several turns.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -5,14 +5,23 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-use std::{error::Error, path::PathBuf};
+use std::error::Error;
+use std::path::PathBuf;
 
 use serde::Deserialize;
-use starling_bench::{activations, argument, model_path};
-use starling_engine::{
-    Engine, EngineKind, KernelChoice, LoadedModel, ModelOptions, SamplingParams, SequenceId, SequenceRequest,
-    StopParams, embedded::EmbeddedModel,
-};
+use starling_bench::activations;
+use starling_bench::argument;
+use starling_bench::model_path;
+use starling_engine::Engine;
+use starling_engine::EngineKind;
+use starling_engine::KernelChoice;
+use starling_engine::LoadedModel;
+use starling_engine::ModelOptions;
+use starling_engine::SamplingParams;
+use starling_engine::SequenceId;
+use starling_engine::SequenceRequest;
+use starling_engine::StopParams;
+use starling_engine::embedded::EmbeddedModel;
 
 /// One answer of the reference.
 #[derive(Debug, Deserialize)]

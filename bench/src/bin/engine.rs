@@ -7,14 +7,29 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-use std::{error::Error, sync::Arc, time::Instant};
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Instant;
 
 use serde::Serialize;
-use starling_bench::{Seeded, Setting, activations, argument, cpu_seconds, median, model_path};
-use starling_engine::{
-    Engine, EngineKind, Guide, KernelChoice, LoadedModel, ModelOptions, SamplingParams, SequenceId, SequenceRequest,
-    StopParams, embedded::EmbeddedModel,
-};
+use starling_bench::Seeded;
+use starling_bench::Setting;
+use starling_bench::activations;
+use starling_bench::argument;
+use starling_bench::cpu_seconds;
+use starling_bench::median;
+use starling_bench::model_path;
+use starling_engine::Engine;
+use starling_engine::EngineKind;
+use starling_engine::Guide;
+use starling_engine::KernelChoice;
+use starling_engine::LoadedModel;
+use starling_engine::ModelOptions;
+use starling_engine::SamplingParams;
+use starling_engine::SequenceId;
+use starling_engine::SequenceRequest;
+use starling_engine::StopParams;
+use starling_engine::embedded::EmbeddedModel;
 
 const SEED: u64 = 20;
 /// Prompt and answer of each sequence when decoding is measured.

@@ -5,18 +5,17 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its figures")]
 
-use std::{
-    fs::File,
-    io::{BufReader, BufWriter, Write},
-};
+use std::fs::File;
+use std::io::BufReader;
+use std::io::BufWriter;
+use std::io::Write;
 
-use starling_bench::index_bench::{
-    command::Command,
-    cpu,
-    heap::Counting,
-    ours::Ours,
-    record::{Recording, record},
-};
+use starling_bench::index_bench::command::Command;
+use starling_bench::index_bench::cpu;
+use starling_bench::index_bench::heap::Counting;
+use starling_bench::index_bench::ours::Ours;
+use starling_bench::index_bench::record::Recording;
+use starling_bench::index_bench::record::record;
 
 #[global_allocator]
 static HEAP: Counting = Counting;
@@ -93,7 +92,9 @@ fn replay(arguments: &[String]) -> Result<String, String> {
 
 /// Bytes of token ids hashed in a second of CPU time, by block size; whole prompts and one block at a time.
 fn hash_rate() -> String {
-    use starling_kv::hash::{BlockHasher, HashSeed, block_hashes};
+    use starling_kv::hash::BlockHasher;
+    use starling_kv::hash::HashSeed;
+    use starling_kv::hash::block_hashes;
     let tokens: Vec<u32> = (0..1 << 16).collect();
     let mut lines = Vec::new();
     for block in [16usize, 32, 64] {

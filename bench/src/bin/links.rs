@@ -8,7 +8,9 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-use starling_bench::links::{Failure, drive, side};
+use starling_bench::links::Failure;
+use starling_bench::links::drive;
+use starling_bench::links::side;
 
 fn main() -> Result<(), Failure> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

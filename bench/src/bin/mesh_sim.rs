@@ -3,16 +3,23 @@
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 #![allow(clippy::print_stderr, reason = "and its progress")]
 
-use std::{
-    error::Error,
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::error::Error;
+use std::process::ExitCode;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_bench::{
-    argument,
-    sim::{BARS, HEAD, Options, Outcome, Row, SCENARIOS, Scenario, Summary, fuzz, seconds, table},
-};
+use starling_bench::argument;
+use starling_bench::sim::BARS;
+use starling_bench::sim::HEAD;
+use starling_bench::sim::Options;
+use starling_bench::sim::Outcome;
+use starling_bench::sim::Row;
+use starling_bench::sim::SCENARIOS;
+use starling_bench::sim::Scenario;
+use starling_bench::sim::Summary;
+use starling_bench::sim::fuzz;
+use starling_bench::sim::seconds;
+use starling_bench::sim::table;
 
 const HELP: &str = "\
 mesh_sim: clusters of 3 to 10,000 nodes on a virtual clock

@@ -2,12 +2,13 @@
 //!
 //! Called by both replay programs. Standard library alone.
 
-use std::{fs::File, io::BufReader};
+use std::fs::File;
+use std::io::BufReader;
 
-use super::{
-    drive::{self, Subject, quantile},
-    log::Log,
-};
+use super::drive::Subject;
+use super::drive::quantile;
+use super::drive;
+use super::log::Log;
 
 /// What to replay and how.
 #[derive(Debug, Clone)]

@@ -3,17 +3,15 @@
 //! One thread asks and hands over the events, as a router does; the index applies them on its own threads. The time
 //! ends when the last event has been applied. Standard library alone.
 
-use std::{
-    hint::black_box,
-    time::{Duration, Instant},
-};
+use std::hint::black_box;
+use std::time::Duration;
+use std::time::Instant;
 
-use super::{
-    cpu,
-    heap::live_bytes,
-    log::{Log, Op},
-    oracle::Oracle,
-};
+use super::cpu;
+use super::heap::live_bytes;
+use super::log::Log;
+use super::log::Op;
+use super::oracle::Oracle;
 
 /// An index as the replay sees it.
 pub trait Subject {

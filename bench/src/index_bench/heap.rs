@@ -2,10 +2,11 @@
 //!
 //! Called by the replay programs, which install [`Counting`] as their allocator. Standard library alone.
 
-use std::{
-    alloc::{GlobalAlloc, Layout, System},
-    sync::atomic::{AtomicIsize, Ordering},
-};
+use std::alloc::GlobalAlloc;
+use std::alloc::Layout;
+use std::alloc::System;
+use std::sync::atomic::AtomicIsize;
+use std::sync::atomic::Ordering;
 
 static LIVE: AtomicIsize = AtomicIsize::new(0);
 

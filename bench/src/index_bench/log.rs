@@ -3,10 +3,10 @@
 //! A block is a number here; equal numbers are equal blocks after equal prefixes. Each index makes its own hashes of
 //! them. Called by the recorder and by both replay programs, so this file uses the standard library alone.
 
-use std::{
-    io::{self, Read, Write},
-    ops::Range,
-};
+use std::io::Read;
+use std::io::Write;
+use std::io;
+use std::ops::Range;
 
 /// First bytes of a log file.
 const MAGIC: u64 = 0x3130_474f_4c58_4449;

@@ -4,7 +4,8 @@
 
 use std::collections::HashSet;
 
-use super::log::{Log, Op};
+use super::log::Log;
+use super::log::Op;
 
 /// See the module.
 #[derive(Debug)]

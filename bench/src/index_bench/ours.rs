@@ -2,24 +2,25 @@
 //!
 //! Called by `index`. The threads are the bench's: in the product, the subscriptions' own tasks apply the events.
 
-use std::{
-    sync::{
-        Arc,
-        mpsc::{Receiver, Sender, channel},
-    },
-    thread::JoinHandle,
-};
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::sync::mpsc::Sender;
+use std::sync::mpsc::channel;
+use std::thread::JoinHandle;
 
-use starling_ids::{BlockHash, Incarnation, NodeId, WorkerId};
-use starling_kv::{
-    events::KvEvent,
-    index::{IndexLimits, Overlap, PrefixIndex},
-};
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
+use starling_kv::events::KvEvent;
+use starling_kv::index::IndexLimits;
+use starling_kv::index::Overlap;
+use starling_kv::index::PrefixIndex;
 
-use super::{
-    drive::Subject,
-    log::{Log, Op, mix},
-};
+use super::drive::Subject;
+use super::log::Log;
+use super::log::Op;
+use super::log::mix;
 
 const LIFE: Incarnation = Incarnation(1);
 

@@ -4,14 +4,14 @@
 //! the choice is made here once, so that every index is asked and told the same. Events as of a paged engine:
 //! what must make room is removed, tails of old prompts first, then what is new is stored.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    io::BufRead,
-};
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::io::BufRead;
 
 use serde::Deserialize;
 
-use super::log::{Log, Op};
+use super::log::Log;
+use super::log::Op;
 
 /// Tokens of a block in the trace.
 const TRACE_BLOCK: u32 = 512;

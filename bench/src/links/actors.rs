@@ -3,21 +3,35 @@
 //! Its writer queue has no bound, so the collector acknowledges every 1,024 tokens and a semaphore holds what is
 //! not acknowledged below [`WINDOW`]; without that the unpaced run would only fill memory.
 
-use std::{collections::HashMap, net::SocketAddr, sync::Arc};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use ractor::{
-    Actor, ActorProcessingErr, ActorRef, Message, RpcReplyPort,
-    message::{BoxedDowncastErr, SerializedMessage},
-    pg,
-};
-use ractor_cluster::{NodeServer, NodeServerMessage, client_connect};
-use tokio::{
-    sync::{Semaphore, mpsc},
-    task::JoinSet,
-};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use ractor::Message;
+use ractor::RpcReplyPort;
+use ractor::message::BoxedDowncastErr;
+use ractor::message::SerializedMessage;
+use ractor::pg;
+use ractor_cluster::NodeServer;
+use ractor_cluster::NodeServerMessage;
+use ractor_cluster::client_connect;
+use tokio::sync::Semaphore;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
-use super::common::{Client, Failure, Plan, Rx, Tx, decode_plan, encode_plan, produce, wait_for};
+use super::common::Client;
+use super::common::Failure;
+use super::common::Plan;
+use super::common::Rx;
+use super::common::Tx;
+use super::common::decode_plan;
+use super::common::encode_plan;
+use super::common::produce;
+use super::common::wait_for;
 
 /// Tokens that may be under way, all streams together.
 const WINDOW: usize = 32 << 10;

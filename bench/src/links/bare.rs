@@ -4,21 +4,34 @@
 //! payload`, one writer that drains what waits into one write of up to 64 KiB, one reader that takes whatever has
 //! arrived and hands each frame to its stream's queue. No credits, no cancel, no deadlines, no failures.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicU32, Ordering},
-    },
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use tokio::{
-    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    sync::{mpsc, oneshot},
-};
+use bytes::Buf;
+use bytes::BufMut;
+use bytes::Bytes;
+use bytes::BytesMut;
+use tokio::io::AsyncRead;
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWrite;
+use tokio::io::AsyncWriteExt;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 
-use super::common::{Client, Counts, Failure, Plan, Rx, Tx, decode_plan, encode_plan, encode_token, produce};
+use super::common::Client;
+use super::common::Counts;
+use super::common::Failure;
+use super::common::Plan;
+use super::common::Rx;
+use super::common::Tx;
+use super::common::decode_plan;
+use super::common::encode_plan;
+use super::common::encode_token;
+use super::common::produce;
 
 /// Frames that wait for the writer.
 const QUEUE: usize = 4096;

@@ -1,17 +1,20 @@
 //! Starts the two sides of each measurement, carrier after carrier, round after round, and says who passes.
 
-use std::{
-    collections::BTreeMap,
-    io::{BufRead, BufReader},
-    path::PathBuf,
-    process::{Child, Command, Stdio},
-};
+use std::collections::BTreeMap;
+use std::io::BufRead;
+use std::io::BufReader;
+use std::path::PathBuf;
+use std::process::Child;
+use std::process::Command;
+use std::process::Stdio;
 
-use super::{
-    common::{Failure, Report, runtime},
-    handshake::handshakes,
-};
-use crate::{Setting, argument, median};
+use super::common::Failure;
+use super::common::Report;
+use super::common::runtime;
+use super::handshake::handshakes;
+use crate::Setting;
+use crate::argument;
+use crate::median;
 
 /// No random numbers are drawn; phases of paced streams follow from their numbers.
 const SEED: u64 = 0;

@@ -1,18 +1,18 @@
 //! What a TLS handshake of the mesh costs: the first one between two nodes, and a resumed one.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_cluster::security::{Alpn, Tls};
+use starling_cluster::security::Alpn;
+use starling_cluster::security::Tls;
 use starling_ids::NodeId;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpListener,
-};
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 
-use super::{
-    common::{Failure, cpu_ns},
-    mesh,
-};
+use super::common::Failure;
+use super::common::cpu_ns;
+use super::mesh;
 
 /// Milliseconds on the clock and of CPU (both sides) of one connection, from dial to the first byte back.
 pub(crate) struct Handshake {

@@ -1,23 +1,36 @@
 //! The mesh itself: two nodes, streams to an endpoint over the link between them.
 
-use std::{
-    net::{Ipv4Addr, SocketAddr},
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::net::Ipv4Addr;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_cluster::{
-    config::{ClusterConfig, Timings},
-    mesh::Mesh,
-    security::ClusterKey,
-    stream::{Context, Incoming, StreamHandler, StreamRx, StreamTx},
-};
-use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
+use starling_cluster::config::ClusterConfig;
+use starling_cluster::config::Timings;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::security::ClusterKey;
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Incoming;
+use starling_cluster::stream::StreamHandler;
+use starling_cluster::stream::StreamRx;
+use starling_cluster::stream::StreamTx;
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 
-use super::common::{Client, Failure, Plan, Rx, Tx, decode_plan, encode_plan, produce, wait_for};
+use super::common::Client;
+use super::common::Failure;
+use super::common::Plan;
+use super::common::Rx;
+use super::common::Tx;
+use super::common::decode_plan;
+use super::common::encode_plan;
+use super::common::produce;
+use super::common::wait_for;
 
 const TOKENS: &str = "bench/links/tokens";
 const ECHO: &str = "bench/links/echo";

@@ -10,18 +10,29 @@ mod drive;
 mod handshake;
 mod mesh;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_cluster::security::{Alpn, Connection, Tls};
+use starling_cluster::security::Alpn;
+use starling_cluster::security::Connection;
+use starling_cluster::security::Tls;
 use starling_ids::NodeId;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
+use tokio::net::TcpStream;
 
+use self::bare::BareClient;
+use self::common::Counts;
 pub use self::common::Failure;
+use self::common::Plan;
+use self::common::Report;
+use self::common::SideArgs;
+use self::common::both_resident;
+use self::common::measure;
+use self::common::pin;
+use self::common::run_sink;
+use self::common::runtime;
 pub use self::drive::drive;
-use self::{
-    bare::BareClient,
-    common::{Counts, Plan, Report, SideArgs, both_resident, measure, pin, run_sink, runtime},
-};
 
 /// Runs as one of the two sides of a measurement.
 ///

@@ -1,20 +1,29 @@
 //! A shard with workers of different loads, and an index of what they hold.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_actors::route::{
-    desk::{Ask, Decision, Desk},
-    fleet::{Heard, Places, Slot, Standing},
-    policy::{PolicyConfig, PolicyName},
-    queue::rooms::Rooms,
-    rates::Rates,
-};
-use starling_ids::{BlockHash, Incarnation, NodeId, RequestId, WorkerId};
-use starling_kv::{
-    events::KvEvent,
-    hash::{HashSeed, block_hashes},
-    index::{IndexLimits, PrefixIndex},
-};
+use starling_actors::route::desk::Ask;
+use starling_actors::route::desk::Decision;
+use starling_actors::route::desk::Desk;
+use starling_actors::route::fleet::Heard;
+use starling_actors::route::fleet::Places;
+use starling_actors::route::fleet::Slot;
+use starling_actors::route::fleet::Standing;
+use starling_actors::route::policy::PolicyConfig;
+use starling_actors::route::policy::PolicyName;
+use starling_actors::route::queue::rooms::Rooms;
+use starling_actors::route::rates::Rates;
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::hash::block_hashes;
+use starling_kv::index::IndexLimits;
+use starling_kv::index::PrefixIndex;
 
 pub(super) const BLOCK: u32 = 16;
 pub(super) const LIFE: Incarnation = Incarnation(1);

@@ -4,24 +4,32 @@
 //! worker has room at a time; half of the others would take a request beyond what keeps them busy, half have no KV blocks
 //! left, as it is when a cluster is full. What was given away comes back after each sample, so that as many wait at the next.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_actors::route::{
-    desk::{Ask, Decision},
-    policy::PolicyName,
-    queue::{
-        Claim, Queue, QueueConfig,
-        turns::{Caches, Waits, hand_out},
-    },
-};
-use starling_ids::{BlockHash, WorkerId};
-use starling_kv::{
-    events::KvEvent,
-    hash::{HashSeed, block_hashes},
-    index::{Holder, Overlap, PrefixIndex},
-};
+use starling_actors::route::desk::Ask;
+use starling_actors::route::desk::Decision;
+use starling_actors::route::policy::PolicyName;
+use starling_actors::route::queue::Claim;
+use starling_actors::route::queue::Queue;
+use starling_actors::route::queue::QueueConfig;
+use starling_actors::route::queue::turns::Caches;
+use starling_actors::route::queue::turns::Waits;
+use starling_actors::route::queue::turns::hand_out;
+use starling_ids::BlockHash;
+use starling_ids::WorkerId;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::hash::block_hashes;
+use starling_kv::index::Holder;
+use starling_kv::index::Overlap;
+use starling_kv::index::PrefixIndex;
 
-use super::fixture::{BLOCK, LIFE, Shard, ask, worker};
+use super::fixture::BLOCK;
+use super::fixture::LIFE;
+use super::fixture::Shard;
+use super::fixture::ask;
+use super::fixture::worker;
 
 /// Requests that wait.
 const WAITING: usize = 64;

@@ -14,12 +14,17 @@
 mod fixture;
 mod grant;
 
-use std::{hint::black_box, time::Instant};
+use std::hint::black_box;
+use std::time::Instant;
 
 use serde::Serialize;
-use starling_actors::route::policy::{PolicyConfig, PolicyName, Question, Scratch};
+use starling_actors::route::policy::PolicyConfig;
+use starling_actors::route::policy::PolicyName;
+use starling_actors::route::policy::Question;
+use starling_actors::route::policy::Scratch;
 
-use fixture::{Holders, Shard};
+use fixture::Holders;
+use fixture::Shard;
 
 /// What one number of workers took, in nanoseconds.
 #[derive(Debug, Clone, Serialize)]

@@ -2,9 +2,17 @@
 //!
 //! Called by the command's `--fuzz` and by tests. Pure: one seed decides the cluster and all that happens to it.
 
-use rand::{RngExt, SeedableRng, rngs::StdRng};
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
 
-use super::{Delay, MS, Micros, Outcome, SECOND, Setup, World};
+use super::Delay;
+use super::MS;
+use super::Micros;
+use super::Outcome;
+use super::SECOND;
+use super::Setup;
+use super::World;
 
 /// Slots beyond the first nodes, for nodes that join later.
 const JOINERS: usize = 4;

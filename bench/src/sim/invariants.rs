@@ -11,7 +11,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{Micros, SECOND, seconds, views::Views};
+use super::Micros;
+use super::SECOND;
+use super::seconds;
+use super::views::Views;
 
 /// Breaches kept; one is enough to fail.
 const BROKEN_MAX: usize = 20;

@@ -22,14 +22,23 @@ mod world;
 #[cfg(test)]
 mod tests;
 
-pub use bars::{BARS, Row};
+pub use bars::BARS;
+pub use bars::Row;
 pub use fuzz::fuzz;
 pub use invariants::Invariants;
-pub use network::{Delay, Network};
-pub use report::{HEAD, Summary, table};
-pub use scenario::{Figure, Options, Outcome, SCENARIOS, Scenario};
+pub use network::Delay;
+pub use network::Network;
+pub use report::HEAD;
+pub use report::Summary;
+pub use report::table;
+pub use scenario::Figure;
+pub use scenario::Options;
+pub use scenario::Outcome;
+pub use scenario::SCENARIOS;
+pub use scenario::Scenario;
 pub use views::Views;
-pub use world::{Setup, World};
+pub use world::Setup;
+pub use world::World;
 
 /// Virtual time in microseconds since the run began.
 pub type Micros = u64;

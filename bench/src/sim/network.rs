@@ -3,9 +3,11 @@
 //! Called by the world for each datagram and each trip of a virtual TCP exchange. Pure: randomness is one seeded generator
 //! that the world passes in. Bounds: [`SIDES`] groups of nodes, which can be cut off from each other in each direction.
 
-use rand::{RngExt, rngs::StdRng};
+use rand::RngExt;
+use rand::rngs::StdRng;
 
-use super::{MS, Micros};
+use super::MS;
+use super::Micros;
 
 /// Groups that a node can belong to. Nodes start in group 0.
 pub(super) const SIDES: usize = 8;

@@ -2,15 +2,17 @@
 //!
 //! Called by the world. Pure. Bounds: [`SOCKET_BUFFER`] packets wait while it is stopped.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use starling_cluster::membership::{Driver, Outranked};
+use starling_cluster::membership::Driver;
+use starling_cluster::membership::Outranked;
 
-use super::{
-    Micros, SECOND,
-    views::Life,
-    world::{Call, Directory},
-};
+use super::Micros;
+use super::SECOND;
+use super::views::Life;
+use super::world::Call;
+use super::world::Directory;
 
 /// Packets that a kernel keeps for a process that does not read.
 pub(super) const SOCKET_BUFFER: usize = 128;

@@ -2,7 +2,8 @@
 //!
 //! Called by the world for every event. Pure. Bounds: what is in flight, plus one tick for each node and outdated ones.
 
-use std::{cmp::Ordering, collections::BinaryHeap};
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
 
 use super::Micros;
 

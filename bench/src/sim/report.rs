@@ -2,7 +2,8 @@
 //!
 //! Called by the command. Pure.
 
-use super::{Figure, Outcome};
+use super::Figure;
+use super::Outcome;
 
 /// A figure over the runs of one scenario.
 #[derive(Debug, Clone, PartialEq)]

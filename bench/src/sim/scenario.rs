@@ -9,7 +9,12 @@ mod faults;
 mod joins;
 mod steady;
 
-use super::{Delay, Micros, SECOND, Setup, World, seconds};
+use super::Delay;
+use super::Micros;
+use super::SECOND;
+use super::Setup;
+use super::World;
+use super::seconds;
 
 /// Virtual time that nodes get to find each other at the beginning of a scenario, and to agree at its end.
 const PATIENCE: Micros = 120 * SECOND;

@@ -10,22 +10,28 @@ mod directory;
 mod members;
 mod tcp;
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use rand::{SeedableRng, rngs::StdRng};
-use starling_cluster::{
-    membership::{Driver, Effect},
-    security::{DATAGRAM_MAX, SEAL_OVERHEAD},
-};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use starling_cluster::membership::Driver;
+use starling_cluster::membership::Effect;
+use starling_cluster::security::DATAGRAM_MAX;
+use starling_cluster::security::SEAL_OVERHEAD;
 use starling_ids::NodeId;
 
-use super::{
-    Delay, Invariants, MS, Micros, Network, Views,
-    node::{Node, SOCKET_BUFFER},
-    queue::Queue,
-    seconds,
-    views::Life,
-};
+use super::Delay;
+use super::Invariants;
+use super::MS;
+use super::Micros;
+use super::Network;
+use super::Views;
+use super::node::Node;
+use super::node::SOCKET_BUFFER;
+use super::queue::Queue;
+use super::seconds;
+use super::views::Life;
 pub(super) use directory::Directory;
 pub(super) use tcp::Call;
 

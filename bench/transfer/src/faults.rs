@@ -2,19 +2,28 @@
 //!
 //! Called by `transfer faults` and `transfer idle`.
 
-use std::{
-    fs, thread,
-    time::{Duration, Instant},
-};
+use std::fs;
+use std::thread;
+use std::time::Duration;
+use std::time::Instant;
 
 use rustix::process::Signal;
 use serde_json::json;
-use starling_kv::transport::{Batch, Direction, Fabric, Page, Region, Session, TransferError, TransportKind};
+use starling_kv::transport::Batch;
+use starling_kv::transport::Direction;
+use starling_kv::transport::Fabric;
+use starling_kv::transport::Page;
+use starling_kv::transport::Region;
+use starling_kv::transport::Session;
+use starling_kv::transport::TransferError;
+use starling_kv::transport::TransportKind;
 
-use crate::{
-    Failure,
-    peer::{DIRECTIONS, Peer, fabric, memory, token},
-};
+use crate::Failure;
+use crate::peer::DIRECTIONS;
+use crate::peer::Peer;
+use crate::peer::fabric;
+use crate::peer::memory;
+use crate::peer::token;
 
 /// What a transfer may take whose peer is stopped.
 const DEADLINE: Duration = Duration::from_millis(500);

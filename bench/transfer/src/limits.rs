@@ -3,20 +3,25 @@
 //! Called by `transfer limits`. The copies run between two shared mappings, as the transports' regions are, and between
 //! two private ones. No checksums.
 
-use std::{
-    io::{IoSlice, IoSliceMut, Read, Write},
-    net::{TcpListener, TcpStream},
-    ptr,
-    time::{Duration, Instant},
-};
+use std::io::IoSlice;
+use std::io::IoSliceMut;
+use std::io::Read;
+use std::io::Write;
+use std::net::TcpListener;
+use std::net::TcpStream;
+use std::ptr;
+use std::time::Duration;
+use std::time::Instant;
 
 use starling_kv::transport::Region;
 
-use crate::{
-    Failure,
-    loads::{Chance, LOADS, Load, MEMORY, line},
-    peer::spawn,
-};
+use crate::Failure;
+use crate::loads::Chance;
+use crate::loads::LOADS;
+use crate::loads::Load;
+use crate::loads::MEMORY;
+use crate::loads::line;
+use crate::peer::spawn;
 
 /// Slices of one vectored call.
 const SLICES: usize = 512;

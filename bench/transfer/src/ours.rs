@@ -3,20 +3,34 @@
 //! Called by `transfer ours`. A transport that this machine or the other process has not is left out, so a new one
 //! appears by itself.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_kv::transport::{
-    Batch, Checksums, Direction, Fabric, Page, Region, RegionId, Session, TransportKind, page_sum,
-};
+use starling_kv::transport::Batch;
+use starling_kv::transport::Checksums;
+use starling_kv::transport::Direction;
+use starling_kv::transport::Fabric;
+use starling_kv::transport::Page;
+use starling_kv::transport::Region;
+use starling_kv::transport::RegionId;
+use starling_kv::transport::Session;
+use starling_kv::transport::TransportKind;
+use starling_kv::transport::page_sum;
 
-use crate::{
-    Failure,
-    loads::{Chance, LOADS, Load, MEMORY, line},
-    peer::{DIRECTIONS, Peer, fabric, grant, memory, pattern, token},
-};
+use crate::Failure;
+use crate::loads::Chance;
+use crate::loads::LOADS;
+use crate::loads::Load;
+use crate::loads::MEMORY;
+use crate::loads::line;
+use crate::peer::DIRECTIONS;
+use crate::peer::Peer;
+use crate::peer::fabric;
+use crate::peer::grant;
+use crate::peer::memory;
+use crate::peer::pattern;
+use crate::peer::token;
 
 /// Bytes of a page when all of the memory is moved.
 const WALK: usize = 1 << 20;

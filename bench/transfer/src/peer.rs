@@ -3,18 +3,31 @@
 //! Called by the measurements of transports and of faults. If the measurement dies, its end of the pipe closes and the
 //! other process ends too.
 
-use std::{
-    io::{BufRead, BufReader},
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
-};
+use std::io::BufRead;
+use std::io::BufReader;
+use std::process::Child;
+use std::process::Command;
+use std::process::Stdio;
+use std::time::Duration;
+use std::time::Instant;
+use std::time::SystemTime;
+use std::time::UNIX_EPOCH;
 
-use rustix::process::{Pid, Signal, kill_process};
-use starling_kv::transport::{
-    Descriptor, Direction, Fabric, FabricConfig, Grant, GrantToken, HostId, Region, RegionId,
-};
+use rustix::process::Pid;
+use rustix::process::Signal;
+use rustix::process::kill_process;
+use starling_kv::transport::Descriptor;
+use starling_kv::transport::Direction;
+use starling_kv::transport::Fabric;
+use starling_kv::transport::FabricConfig;
+use starling_kv::transport::Grant;
+use starling_kv::transport::GrantToken;
+use starling_kv::transport::HostId;
+use starling_kv::transport::Region;
+use starling_kv::transport::RegionId;
 
-use crate::{Failure, loads::MEMORY};
+use crate::Failure;
+use crate::loads::MEMORY;
 
 /// What to show for a direction.
 pub(crate) fn token(direction: Direction) -> GrantToken {

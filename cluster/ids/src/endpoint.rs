@@ -1,10 +1,14 @@
 //! Where a stream is opened to: `namespace/component/endpoint`.
 
-use std::{fmt, str::FromStr, sync::Arc};
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use crate::text::{NameError, is_label};
+use crate::text::NameError;
+use crate::text::is_label;
 
 /// The name of an endpoint: three labels of 1 to 48 bytes of `a-z 0-9 . _ -`, joined by `/`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

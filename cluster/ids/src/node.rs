@@ -1,10 +1,14 @@
 //! Who: nodes, their incarnations, the workers on them.
 
-use std::{fmt, str::FromStr, sync::Arc};
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use crate::text::{NameError, is_label};
+use crate::text::NameError;
+use crate::text::is_label;
 
 /// The stable name of a node: 1 to 48 bytes of `a-z 0-9 . _ -`, starting with a letter or digit.
 ///

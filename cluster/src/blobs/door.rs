@@ -6,10 +6,16 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 
-use super::{BlobDigest, SERVED_MAX, Shelf};
-use crate::stream::{Fault, FaultKind, Incoming, StreamHandler};
+use super::BlobDigest;
+use super::SERVED_MAX;
+use super::Shelf;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Incoming;
+use crate::stream::StreamHandler;
 
 /// Where blobs are asked for.
 pub(crate) const BLOB_ENDPOINT: &str = "starling/blobs/get";

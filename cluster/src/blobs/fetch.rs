@@ -5,19 +5,33 @@
 //! beside those that are silent: a lost packet of a first connection costs seconds, and any holder is as good. Whoever is
 //! busy is asked again later. Bounds: [`BESIDE_MAX`] nodes asked at one time.
 
-use std::{sync::Mutex, time::Duration};
+use std::sync::Mutex;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt, stream::FuturesUnordered};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
-use starling_ids::{EndpointName, Incarnation, Metric, NodeId, RequestId};
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 use tokio::time::Instant;
 
-use super::{BLOB_ENDPOINT, BLOB_MAX, BlobDigest, BlobError, Blobs, lock};
-use crate::{
-    discovery::{NodeState, NodeView, Snapshot},
-    stream::{Context, FaultKind, Opened, StreamError},
-};
+use super::BLOB_ENDPOINT;
+use super::BLOB_MAX;
+use super::BlobDigest;
+use super::BlobError;
+use super::Blobs;
+use super::lock;
+use crate::discovery::NodeState;
+use crate::discovery::NodeView;
+use crate::discovery::Snapshot;
+use crate::stream::Context;
+use crate::stream::FaultKind;
+use crate::stream::Opened;
+use crate::stream::StreamError;
 
 /// Longest fetch from one node.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(15);
@@ -178,7 +192,8 @@ async fn from(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
+    use std::sync::atomic::Ordering;
 
     use super::*;
 

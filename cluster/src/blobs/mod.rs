@@ -17,19 +17,23 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicUsize},
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
 use bytes::Bytes;
 use starling_ids::Metric;
 use thiserror::Error;
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::OnceCell;
+use tokio::sync::Semaphore;
 
 pub use self::digest::BlobDigest;
-pub(crate) use self::door::{BLOB_ENDPOINT, BlobDoor};
+pub(crate) use self::door::BLOB_ENDPOINT;
+pub(crate) use self::door::BlobDoor;
 use self::store::Store;
 use crate::mesh::Mesh;
 

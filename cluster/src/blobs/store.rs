@@ -6,7 +6,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::{BLOB_MAX, BlobDigest, BlobError};
+use super::BLOB_MAX;
+use super::BlobDigest;
+use super::BlobError;
 
 #[derive(Debug)]
 struct Held {

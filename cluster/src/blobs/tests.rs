@@ -1,15 +1,17 @@
 //! Blobs between whole nodes of one process.
 
-use std::{net::SocketAddr, path::Path};
+use std::net::SocketAddr;
+use std::path::Path;
 
-use starling_ids::{EndpointName, NodeId};
+use starling_ids::EndpointName;
+use starling_ids::NodeId;
 
 use super::*;
-use crate::{
-    config::ClusterConfig,
-    discovery::{Instance, InstanceKind, Lifecycle},
-    security::ClusterKey,
-};
+use crate::config::ClusterConfig;
+use crate::discovery::Instance;
+use crate::discovery::InstanceKind;
+use crate::discovery::Lifecycle;
+use crate::security::ClusterKey;
 
 const WAIT: Duration = Duration::from_secs(30);
 

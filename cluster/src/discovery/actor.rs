@@ -5,26 +5,41 @@
 //! If it dies: readers keep the last snapshot; the new one pulls all records again. This node's own record is
 //! not lost, it lies in the arguments.
 
-use std::{
-    sync::{Arc, atomic::AtomicUsize},
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_ids::{Incarnation, NodeId};
-use tokio::{sync::watch, time::Instant};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use tokio::sync::watch;
+use tokio::time::Instant;
 
-use super::{
-    COALESCE, COALESCE_FROM, DirectoryEffect, DirectoryEngine, NodeRecord, OwnRecord, PULLS_MAX, PublishError,
-    Snapshot, asks,
-    down::DownBook,
-    exchange::{Ask, Told},
-};
-use crate::{
-    membership::{MembershipHandle, MembershipView, Rumour},
-    session::{Caller, Ops},
-    supervise::{ChildSpec, Handle, Restart, TaskOwner, child},
-};
+use super::COALESCE;
+use super::COALESCE_FROM;
+use super::DirectoryEffect;
+use super::DirectoryEngine;
+use super::NodeRecord;
+use super::OwnRecord;
+use super::PULLS_MAX;
+use super::PublishError;
+use super::Snapshot;
+use super::asks;
+use super::down::DownBook;
+use super::exchange::Ask;
+use super::exchange::Told;
+use crate::membership::MembershipHandle;
+use crate::membership::MembershipView;
+use crate::membership::Rumour;
+use crate::session::Caller;
+use crate::session::Ops;
+use crate::supervise::ChildSpec;
+use crate::supervise::Handle;
+use crate::supervise::Restart;
+use crate::supervise::TaskOwner;
+use crate::supervise::child;
 
 /// The operation through which directories talk to one another.
 pub const OP_DIRECTORY: &str = "directory/ask";

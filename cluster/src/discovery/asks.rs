@@ -3,31 +3,28 @@
 //! Run as tasks of the Directory actor; each ends with a message to it. Bounds: [`WAIT`] for every answer,
 //! [`SERVED_MAX`] questions in work here: one more is refused as overloaded, and its asker goes elsewhere.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::ActorRef;
-use starling_ids::{Metric, NodeId};
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep_until, timeout},
-};
+use starling_ids::Metric;
+use starling_ids::NodeId;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio::time::sleep_until;
+use tokio::time::timeout;
 
-use super::{
-    actor::{DirectoryMsg, OP_DIRECTORY},
-    exchange::{Ask, Told},
-};
-use crate::{
-    session::Caller,
-    stream::{Fault, FaultKind},
-    supervise::Handle,
-};
+use super::actor::DirectoryMsg;
+use super::actor::OP_DIRECTORY;
+use super::exchange::Ask;
+use super::exchange::Told;
+use crate::session::Caller;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::Handle;
 
 /// Longest wait for an answer.
 const WAIT: Duration = Duration::from_secs(2);

@@ -5,16 +5,25 @@
 //! A record is kept only for the process that gossip knows now, by name, incarnation and address: a node that is down
 //! leaves nothing behind, nor does a process that has lost its name to another one.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 use thiserror::Error;
 
-use super::{NodeRecord, NodeState, NodeView, Patch, Snapshot, Stamp, Tally, patch::PatchError};
-use crate::membership::{MemberView, Rumour, place};
+use super::NodeRecord;
+use super::NodeState;
+use super::NodeView;
+use super::Patch;
+use super::Snapshot;
+use super::Stamp;
+use super::Tally;
+use super::patch::PatchError;
+use crate::membership::MemberView;
+use crate::membership::Rumour;
+use crate::membership::place;
 
 /// Why a patch was not taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]

@@ -3,11 +3,17 @@
 //! Called by whoever publishes, and by the core when gossip brings one. Pure. Bounds: [`DELTA_MAX`] encoded bytes. A change
 //! of lifecycle or of a label is small; everything else is pulled.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::collections::VecDeque;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use super::{Instance, Lifecycle, NodeRecord, patch::encoded_len, record::endpoint_hash};
+use super::Instance;
+use super::Lifecycle;
+use super::NodeRecord;
+use super::patch::encoded_len;
+use super::record::endpoint_hash;
 
 /// Longest encoded [`RecordDelta`] in bytes: ten of them fit a gossip packet.
 pub const DELTA_MAX: usize = 120;

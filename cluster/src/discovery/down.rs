@@ -2,13 +2,14 @@
 //!
 //! Written by the Directory actor, read by whoever opens streams. Bounds: [`KEPT_MAX`] names, each for [`KEPT_FOR`].
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
 const KEPT_MAX: usize = 1024;
 const KEPT_FOR: Duration = Duration::from_secs(600);

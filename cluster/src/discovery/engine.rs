@@ -5,17 +5,32 @@
 //! the start, randomness is one seed. Bounds: one record a member, [`PULLS_MAX`](super::PULLS_MAX) pulls and one comparison
 //! at a time; effects are drained after each call.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-use rand::{RngExt, SeedableRng, rngs::StdRng};
-use starling_ids::{Incarnation, Metric, NodeId};
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::NodeId;
 
-use super::{
-    DirectoryCore, Entry, Heard, NodeRecord, RecordDelta, Refused, Snapshot, Stamp,
-    exchange::{self, Ask, ENTRIES_MAX, Told},
-    pulls::Pulls,
-};
-use crate::membership::{MemberView, Rumour};
+use super::DirectoryCore;
+use super::Entry;
+use super::Heard;
+use super::NodeRecord;
+use super::RecordDelta;
+use super::Refused;
+use super::Snapshot;
+use super::Stamp;
+use super::exchange::Ask;
+use super::exchange::ENTRIES_MAX;
+use super::exchange::Told;
+use super::exchange;
+use super::pulls::Pulls;
+use crate::membership::MemberView;
+use crate::membership::Rumour;
 
 /// In a cluster of more than this many nodes snapshots are published at most every [`COALESCE`].
 pub const COALESCE_FROM: usize = 256;

@@ -10,10 +10,17 @@
 //! Pull  ──▶ Patches                      the records themselves, as differences where possible
 //! ```
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{Incarnation, NodeId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use super::{DirectoryCore, Entry, Patch, Tally, patch::encoded_len, tally::BUCKETS};
+use super::DirectoryCore;
+use super::Entry;
+use super::Patch;
+use super::Tally;
+use super::patch::encoded_len;
+use super::tally::BUCKETS;
 
 /// Entries in one message.
 pub const ENTRIES_MAX: usize = 512;

@@ -4,7 +4,8 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use thiserror::Error;
 
 /// Where an instance is in its life. Only [`Lifecycle::Serving`] takes requests.
@@ -111,7 +112,12 @@ mod tests {
 
     #[test]
     fn lif_01_a_life_goes_forward_and_only_an_engine_warms_again() {
-        use Lifecycle::{Drained, Draining, Gone, Joining, Serving, Warming};
+        use Lifecycle::Drained;
+        use Lifecycle::Draining;
+        use Lifecycle::Gone;
+        use Lifecycle::Joining;
+        use Lifecycle::Serving;
+        use Lifecycle::Warming;
         let legal = [
             (Joining, vec![Joining, Warming, Serving, Draining, Gone]),
             (Warming, vec![Warming, Serving, Draining, Gone]),

@@ -3,20 +3,23 @@
 //! Called by whoever publishes, from any thread. Bounds: [`RECORD_MAX`]; labels of [`LABEL_MAX`] bytes. Outlives the
 //! Directory actor, so a restart of the actor loses nothing.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
 
 use starling_ids::EndpointName;
 use thiserror::Error;
 
-use super::{
-    IllegalStep, Instance, NodeRecord,
-    delta::{RecentChanges, RecordDelta},
-    patch::{RECORD_MAX, encoded_len},
-    record::endpoint_hash,
-};
+use super::IllegalStep;
+use super::Instance;
+use super::NodeRecord;
+use super::delta::RecentChanges;
+use super::delta::RecordDelta;
+use super::patch::RECORD_MAX;
+use super::patch::encoded_len;
+use super::record::endpoint_hash;
 
 /// Longest key or value of a label in bytes.
 pub const LABEL_MAX: usize = 1024;

@@ -3,13 +3,23 @@
 //! Called by the directory's core on both sides. Pure. A patch of any holder, not only of the node itself, can be applied.
 //! Bounds: [`RECORD_MAX`] encoded bytes for the record that results.
 
-use std::{collections::BTreeMap, net::SocketAddr};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
 use thiserror::Error;
 
-use super::{Instance, InstanceKind, Lifecycle, NodeRecord, record::Withdrawn, record::endpoint_hash};
+use super::Instance;
+use super::InstanceKind;
+use super::Lifecycle;
+use super::NodeRecord;
+use super::record::Withdrawn;
+use super::record::endpoint_hash;
 use crate::blobs::BlobDigest;
 
 /// Longest encoded record in bytes; one patch always fits one session message.

@@ -7,15 +7,17 @@
 //! of a change spreads as its rumour does. Without one a member drawn at random is asked, and every second try goes to the
 //! node itself. Records of which nothing is held come first, and where many are missing only their vital parts.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use rand::{RngExt, rngs::StdRng};
+use rand::RngExt;
+use rand::rngs::StdRng;
 use starling_ids::NodeId;
 
-use super::{
-    DirectoryCore,
-    exchange::{Ask, WANTS_MAX, Want},
-};
+use super::DirectoryCore;
+use super::exchange::Ask;
+use super::exchange::WANTS_MAX;
+use super::exchange::Want;
 
 /// Questions for records at one time.
 pub const PULLS_MAX: usize = 8;

@@ -2,10 +2,16 @@
 //!
 //! Called by everybody who publishes or looks for instances. Pure. A record is written by its node alone.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
 use twox_hash::XxHash3_64;
 
 use super::Lifecycle;

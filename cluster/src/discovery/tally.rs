@@ -4,10 +4,13 @@
 //! the hashes of its entries, so a change costs two additions and the order of changes does not matter. Bounds: one
 //! entry for each record held.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::collections::BTreeMap;
+use std::ops::Bound;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{Incarnation, NodeId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 use twox_hash::XxHash3_64;
 
 /// Buckets that names are spread over.

@@ -3,20 +3,27 @@
 //! Called by the roller and the keeper. The ring travels only inside TLS, between ends that have proved a key that the
 //! other one accepts. Bounds: a body is a few hundred bytes; longer ones are refused by the ring's parser.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_ids::NodeId;
 use tokio::task::spawn_blocking;
 
 use super::view::RingView;
-use crate::{
-    link::{ClientError, ControlClient},
-    security::{KeyRing, Keys, SecretText, TlsError},
-    session::{Caller, Ops},
-    stream::{Fault, FaultKind},
-};
+use crate::link::ClientError;
+use crate::link::ControlClient;
+use crate::security::KeyRing;
+use crate::security::Keys;
+use crate::security::SecretText;
+use crate::security::TlsError;
+use crate::session::Caller;
+use crate::session::Ops;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 /// The operation.
 pub(super) const OP_EXCHANGE: &str = "keys/exchange";

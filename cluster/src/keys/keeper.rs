@@ -5,27 +5,35 @@
 //! Bounds: one exchange at a time, [`AT_ONCE`] at start; [`ADDRESSES_MAX`] addresses are remembered. If it dies: it is
 //! started again; rings are still exchanged when somebody else asks.
 
-use std::{
-    collections::BTreeSet,
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
 use futures::StreamExt;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use rand::{RngExt, seq::IteratorRandom};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use rand::RngExt;
+use rand::seq::IteratorRandom;
 use starling_ids::NodeId;
-use tokio::{sync::watch, task::JoinSet};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
-use super::exchange::{AddressError, Told, with_address, with_member};
-use crate::{
-    discovery::Snapshot,
-    membership::Seeds,
-    security::Keys,
-    session::Caller,
-    supervise::{ChildSpec, FailureSignal, Handle, Restart, child},
-};
+use super::exchange::AddressError;
+use super::exchange::Told;
+use super::exchange::with_address;
+use super::exchange::with_member;
+use crate::discovery::Snapshot;
+use crate::membership::Seeds;
+use crate::security::Keys;
+use crate::session::Caller;
+use crate::supervise::ChildSpec;
+use crate::supervise::FailureSignal;
+use crate::supervise::Handle;
+use crate::supervise::Restart;
+use crate::supervise::child;
 
 /// Between two looks at who is there.
 const LOOK_EVERY: Duration = Duration::from_secs(2);

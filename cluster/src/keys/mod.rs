@@ -20,7 +20,11 @@ mod view;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use keeper::{KeeperArgs, catch_up, keeper_child};
-pub use roller::{KeyRoller, Rolled};
+pub(crate) use keeper::KeeperArgs;
+pub(crate) use keeper::catch_up;
+pub(crate) use keeper::keeper_child;
+pub use roller::KeyRoller;
+pub use roller::Rolled;
 pub use rules::RollError;
-pub use view::{NodeRing, RingView};
+pub use view::NodeRing;
+pub use view::RingView;

@@ -3,26 +3,32 @@
 //! Called by the command line's operations and by programs through [`crate::mesh::Mesh::keys`]. Bounds: one step at a
 //! time on a node; [`MEMBERS_AT_ONCE`] members at a time, [`TRIES`] tries each of [`super::exchange::ANSWER_WITHIN`].
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt;
 use starling_ids::NodeId;
-use tokio::{
-    sync::{Mutex, watch},
-    task::spawn_blocking,
-};
+use tokio::sync::Mutex;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
-use super::{
-    exchange::{self, Told, with_member},
-    rules::{RollError, Step, outcome},
-    view::{NodeRing, RingView},
-};
-use crate::{
-    discovery::Snapshot,
-    security::{Changed, ClusterKey, KeyId, Keys},
-    session::{Caller, Ops},
-    stream::Fault,
-};
+use super::exchange::Told;
+use super::exchange::with_member;
+use super::exchange;
+use super::rules::RollError;
+use super::rules::Step;
+use super::rules::outcome;
+use super::view::NodeRing;
+use super::view::RingView;
+use crate::discovery::Snapshot;
+use crate::security::Changed;
+use crate::security::ClusterKey;
+use crate::security::KeyId;
+use crate::security::Keys;
+use crate::session::Caller;
+use crate::session::Ops;
+use crate::stream::Fault;
 
 const MEMBERS_AT_ONCE: usize = 32;
 const TRIES: usize = 3;

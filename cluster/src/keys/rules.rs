@@ -3,8 +3,12 @@
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use super::view::{NodeRing, RingView};
-use crate::security::{ClusterKey, KeyId, KeyRing, RingError};
+use super::view::NodeRing;
+use super::view::RingView;
+use crate::security::ClusterKey;
+use crate::security::KeyId;
+use crate::security::KeyRing;
+use crate::security::RingError;
 
 /// One step of a roll.
 #[derive(Debug, Clone)]

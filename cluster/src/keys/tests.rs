@@ -1,19 +1,29 @@
 //! Whole nodes in one process whose keys are rolled while they work. Node names differ from test to test: sessions of one
 //! process tell their nodes apart by name and life.
 
-use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::{EndpointName, NodeId, RequestId};
+use starling_ids::EndpointName;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 
 use super::*;
-use crate::{
-    config::ClusterConfig,
-    mesh::Mesh,
-    security::{ClusterKey, KeyId, KeyRing, RingError},
-    stream::{Context, Incoming, Opened, StreamError, StreamHandler},
-};
+use crate::config::ClusterConfig;
+use crate::mesh::Mesh;
+use crate::security::ClusterKey;
+use crate::security::KeyId;
+use crate::security::KeyRing;
+use crate::security::RingError;
+use crate::stream::Context;
+use crate::stream::Incoming;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::stream::StreamHandler;
 
 const PATIENCE: Duration = Duration::from_secs(40);
 

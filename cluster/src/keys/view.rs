@@ -2,10 +2,12 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_ids::NodeId;
 
-use crate::security::{KeyId, KeyRing};
+use crate::security::KeyId;
+use crate::security::KeyRing;
 
 /// A ring without its secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,21 +10,23 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use metrics::Gauge;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
 use starling_ids::Metric;
 use tokio::task::JoinSet;
 
-use super::{
-    io,
-    links::LinksMsg,
-    mux::{Ended, Mux},
-};
-use crate::{
-    config::Timings,
-    security::Connection,
-    supervise::{FailureSignal, Handle},
-    wire::{Closing, Decoder, limits},
-};
+use super::io;
+use super::links::LinksMsg;
+use super::mux::Ended;
+use super::mux::Mux;
+use crate::config::Timings;
+use crate::security::Connection;
+use crate::supervise::FailureSignal;
+use crate::supervise::Handle;
+use crate::wire::Closing;
+use crate::wire::Decoder;
+use crate::wire::limits;
 
 /// What a link hears from its own tasks.
 pub(crate) enum LinkMsg {

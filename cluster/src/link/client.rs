@@ -3,27 +3,47 @@
 //! Called by the command line. The link's tasks are owned by the [`ControlClient`] and end with it.
 //! [`ControlEndpoint`] is the node's side: it answers the same operations as actor sessions do.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::BufMut;
+use bytes::Bytes;
+use bytes::BytesMut;
 use futures::future::BoxFuture;
-use starling_ids::{EndpointName, Incarnation, NameError, NodeId, RequestId};
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::NameError;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 use thiserror::Error;
 use tokio::task::JoinSet;
 
-use super::{
-    handshake::{Established, greet},
-    io,
-    mux::{Ended, Mux, OpenError},
-};
-use crate::{
-    config::Timings,
-    security::{Alpn, Keys, Tls, TlsError},
-    session::Ops,
-    stream::{Context, Endpoints, Fault, FaultKind, Incoming, Opened, StreamError, StreamHandler},
-    supervise::Tasks,
-    wire::{Hello, OpenHead, Party, limits},
-};
+use super::handshake::Established;
+use super::handshake::greet;
+use super::io;
+use super::mux::Ended;
+use super::mux::Mux;
+use super::mux::OpenError;
+use crate::config::Timings;
+use crate::security::Alpn;
+use crate::security::Keys;
+use crate::security::Tls;
+use crate::security::TlsError;
+use crate::session::Ops;
+use crate::stream::Context;
+use crate::stream::Endpoints;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Incoming;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::stream::StreamHandler;
+use crate::supervise::Tasks;
+use crate::wire::Hello;
+use crate::wire::OpenHead;
+use crate::wire::Party;
+use crate::wire::limits;
 
 /// The endpoint that answers control operations on every node.
 pub const CONTROL_ENDPOINT: &str = "starling/node/control";

@@ -5,21 +5,24 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::mux::Mux;
-use crate::{
-    stream::{
-        Context, StreamError, StreamRx, StreamTx,
-        channel::Outlet,
-        gauges::OpenGuard,
-        inbox::{Inbox, Last},
-        lane::Lane,
-        reader::Feedback,
-    },
-    wire::{FailWhy, Frame, StreamId},
-};
+use crate::stream::Context;
+use crate::stream::StreamError;
+use crate::stream::StreamRx;
+use crate::stream::StreamTx;
+use crate::stream::channel::Outlet;
+use crate::stream::gauges::OpenGuard;
+use crate::stream::inbox::Inbox;
+use crate::stream::inbox::Last;
+use crate::stream::lane::Lane;
+use crate::stream::reader::Feedback;
+use crate::wire::FailWhy;
+use crate::wire::Frame;
+use crate::wire::StreamId;
 
 /// What the link's table keeps of a stream.
 pub(super) struct Made {

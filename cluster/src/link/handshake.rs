@@ -6,15 +6,22 @@
 use bytes::BytesMut;
 use starling_ids::Metric;
 use thiserror::Error;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    time::timeout,
-};
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::time::timeout;
 
-use crate::{
-    security::{Connection, Tls, TlsError},
-    wire::{Closing, Decoder, Frame, Hello, Party, WireError, encode, limits, settle},
-};
+use crate::security::Connection;
+use crate::security::Tls;
+use crate::security::TlsError;
+use crate::wire::Closing;
+use crate::wire::Decoder;
+use crate::wire::Frame;
+use crate::wire::Hello;
+use crate::wire::Party;
+use crate::wire::WireError;
+use crate::wire::encode;
+use crate::wire::limits;
+use crate::wire::settle;
 
 /// A connection on which both ends have said hello.
 pub(crate) struct Established {

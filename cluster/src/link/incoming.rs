@@ -8,15 +8,31 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{
-    halves,
-    mux::{Mux, OpenError},
-    table::{Deadline, Entry, Stage, Table},
-};
-use crate::{
-    stream::{Acceptor, Context, Fault, FaultKind, Incoming, Opened, StreamError, StreamRx, StreamTx, inbox::Last},
-    wire::{Closing, Decoder, FailWhy, Frame, OpenHead, StreamId, WireError, limits},
-};
+use super::halves;
+use super::mux::Mux;
+use super::mux::OpenError;
+use super::table::Deadline;
+use super::table::Entry;
+use super::table::Stage;
+use super::table::Table;
+use crate::stream::Acceptor;
+use crate::stream::Context;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Incoming;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::stream::StreamRx;
+use crate::stream::StreamTx;
+use crate::stream::inbox::Last;
+use crate::wire::Closing;
+use crate::wire::Decoder;
+use crate::wire::FailWhy;
+use crate::wire::Frame;
+use crate::wire::OpenHead;
+use crate::wire::StreamId;
+use crate::wire::WireError;
+use crate::wire::limits;
 
 /// Frames that are taken under one lock before others may have it.
 const RUN: usize = 256;

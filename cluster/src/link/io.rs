@@ -6,29 +6,30 @@
 //! it never waits for a timer. Bounds: about [`crate::wire::limits::WRITE_COALESCE`] bytes put together, large payloads are
 //! written without a copy.
 
-use std::{
-    future::poll_fn,
-    io::{ErrorKind, IoSlice},
-    sync::Arc,
-    task::Poll,
-    time::Duration,
-};
+use std::future::poll_fn;
+use std::io::ErrorKind;
+use std::io::IoSlice;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf},
-    time::{Instant, MissedTickBehavior, interval},
-};
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::io::ReadHalf;
+use tokio::io::WriteHalf;
+use tokio::time::Instant;
+use tokio::time::MissedTickBehavior;
+use tokio::time::interval;
 
-use super::{
-    mux::{Ended, Mux},
-    outgoing::Batch,
-    pace::Pace,
-};
-use crate::{
-    config::Timings,
-    security::Connection,
-    wire::{Closing, Decoder, Frame},
-};
+use super::mux::Ended;
+use super::mux::Mux;
+use super::outgoing::Batch;
+use super::pace::Pace;
+use crate::config::Timings;
+use crate::security::Connection;
+use crate::wire::Closing;
+use crate::wire::Decoder;
+use crate::wire::Frame;
 
 /// A peer that is heard, and takes what was queued before the goodbye slowly, gets this many times the longest silence.
 const GOODBYE_PATIENCE: u32 = 6;

@@ -3,29 +3,47 @@
 //! Builds the actors `links` (supervisor of the Link actors), `dialler` (the registry) and `listener`. Never
 //! knows what a stream is for.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use starling_ids::{Incarnation, NodeId};
-use tokio::{
-    net::TcpListener,
-    sync::{oneshot, watch},
-};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use tokio::net::TcpListener;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
 
-use super::{
-    handshake::answer,
-    links::{Dialled, Links, LinksArgs, LinksMsg, Reach, Registry},
-    listener::{Listener, ListenerArgs},
-    mux::{Mux, OpenError},
-};
-use crate::{
-    config::Timings,
-    discovery::Snapshot,
-    security::{Alpn, Connection, Tls},
-    stream::{Endpoints, Opened, StreamError},
-    supervise::{Handle, Policy, Restart, SuperviseError, SupervisorHandle, Tasks, child},
-    wire::{Closing, Hello, OpenHead, Party},
-};
+use super::handshake::answer;
+use super::links::Dialled;
+use super::links::Links;
+use super::links::LinksArgs;
+use super::links::LinksMsg;
+use super::links::Reach;
+use super::links::Registry;
+use super::listener::Listener;
+use super::listener::ListenerArgs;
+use super::mux::Mux;
+use super::mux::OpenError;
+use crate::config::Timings;
+use crate::discovery::Snapshot;
+use crate::security::Alpn;
+use crate::security::Connection;
+use crate::security::Tls;
+use crate::stream::Endpoints;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::supervise::Handle;
+use crate::supervise::Policy;
+use crate::supervise::Restart;
+use crate::supervise::SuperviseError;
+use crate::supervise::SupervisorHandle;
+use crate::supervise::Tasks;
+use crate::supervise::child;
+use crate::wire::Closing;
+use crate::wire::Hello;
+use crate::wire::OpenHead;
+use crate::wire::Party;
 
 /// Takes connections that asked for actor sessions.
 pub(crate) type SessionSink = Arc<dyn Fn(Connection, SocketAddr) + Send + Sync>;

@@ -6,33 +6,48 @@
 //! If it dies: links and their streams go on; callers that wait for a dial are told that it is unavailable;
 //! retries of unreachable nodes begin anew with their next use.
 
-use std::{
-    collections::HashMap,
-    net::SocketAddr,
-    sync::{Arc, PoisonError, RwLock},
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::PoisonError;
+use std::sync::RwLock;
+use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_ids::{Incarnation, Metric, NodeId};
-use tokio::{
-    sync::{oneshot, watch},
-    task::JoinSet,
-};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::NodeId;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
-use super::{
-    actor::{Link, LinkArgs},
-    handshake::{Established, HandshakeError, greet},
-    mux::{Ended, Mux},
-};
-use crate::{
-    config::Timings,
-    discovery::{NodeView, Snapshot},
-    security::{Alpn, Tls},
-    stream::{Endpoints, StreamError},
-    supervise::{FailureSignal, Handle, Restart, SuperviseError, SupervisorHandle, Tasks, child},
-    wire::{Closing, Hello, Party, limits},
-};
+use super::actor::Link;
+use super::actor::LinkArgs;
+use super::handshake::Established;
+use super::handshake::HandshakeError;
+use super::handshake::greet;
+use super::mux::Ended;
+use super::mux::Mux;
+use crate::config::Timings;
+use crate::discovery::NodeView;
+use crate::discovery::Snapshot;
+use crate::security::Alpn;
+use crate::security::Tls;
+use crate::stream::Endpoints;
+use crate::stream::StreamError;
+use crate::supervise::FailureSignal;
+use crate::supervise::Handle;
+use crate::supervise::Restart;
+use crate::supervise::SuperviseError;
+use crate::supervise::SupervisorHandle;
+use crate::supervise::Tasks;
+use crate::supervise::child;
+use crate::wire::Closing;
+use crate::wire::Hello;
+use crate::wire::Party;
+use crate::wire::limits;
 
 /// First and longest wait between tries to reach a node again.
 const RETRY: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(5));

@@ -6,17 +6,24 @@
 //! that many, the oldest one makes way once it is older than [`limits::HANDSHAKE_GRACE`]. If it dies: unfinished handshakes are cut; the socket itself outlives it,
 //! so its successor goes on accepting; established links and sessions never notice.
 
-use std::{collections::VecDeque, net::SocketAddr, sync::Arc, time::Duration};
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    task::{AbortHandle, JoinSet},
-    time::Instant,
-};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use tokio::net::TcpListener;
+use tokio::net::TcpStream;
+use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::layer::Routes;
-use crate::{security::Tls, supervise::FailureSignal, wire::limits};
+use crate::security::Tls;
+use crate::supervise::FailureSignal;
+use crate::wire::limits;
 
 /// A pause after the kernel refused an accept (no file descriptors left, say).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

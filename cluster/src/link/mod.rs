@@ -23,5 +23,9 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use client::{CONTROL_ENDPOINT, ClientError, ControlClient, ControlEndpoint};
-pub(crate) use layer::{LinkLayer, LinkSetup};
+pub use client::CONTROL_ENDPOINT;
+pub use client::ClientError;
+pub use client::ControlClient;
+pub use client::ControlEndpoint;
+pub(crate) use layer::LinkLayer;
+pub(crate) use layer::LinkSetup;

@@ -7,27 +7,44 @@
 //! ([`limits::LINK_QUEUE_BYTES`]), answers are below [`limits::LINK_CONTROL_BYTES`]; unread frames are below a window a
 //! stream and [`limits::LINK_UNREAD_BYTES`] in all.
 
-use std::{
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
-use starling_ids::{Incarnation, NodeId};
-use tokio::sync::{Semaphore, oneshot, watch};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use tokio::sync::Semaphore;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
 
-use super::{
-    outgoing::{Batch, Outgoing},
-    table::{Asking, Deadline, Entry, Stage, Table},
-};
-use crate::{
-    stream::{Endpoints, Fault, FaultKind, Opened, StreamError, inbox::Last, window::Window},
-    supervise::Tasks,
-    wire::{Closing, FailWhy, Frame, Hello, OpenHead, StreamId, limits},
-};
+use super::outgoing::Batch;
+use super::outgoing::Outgoing;
+use super::table::Asking;
+use super::table::Deadline;
+use super::table::Entry;
+use super::table::Stage;
+use super::table::Table;
+use crate::stream::Endpoints;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::stream::inbox::Last;
+use crate::stream::window::Window;
+use crate::supervise::Tasks;
+use crate::wire::Closing;
+use crate::wire::FailWhy;
+use crate::wire::Frame;
+use crate::wire::Hello;
+use crate::wire::OpenHead;
+use crate::wire::StreamId;
+use crate::wire::limits;
 
 /// Why a link is over.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,16 +6,24 @@
 //! them enough. Bounds: data by the room its senders reserved (see
 //! [`super::mux`]), control by [`limits::LINK_CONTROL_BYTES`]. After a goodbye nothing is taken any more.
 
-use std::{
-    collections::VecDeque,
-    io::IoSlice,
-    sync::{Mutex, MutexGuard, PoisonError},
-    task::{Context, Poll, Waker},
-};
+use std::collections::VecDeque;
+use std::io::IoSlice;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::task::Context;
+use std::task::Poll;
+use std::task::Waker;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use bytes::BytesMut;
 
-use crate::wire::{Closing, Frame, StreamId, encode_data_head, encode_head, limits};
+use crate::wire::Closing;
+use crate::wire::Frame;
+use crate::wire::StreamId;
+use crate::wire::encode_data_head;
+use crate::wire::encode_head;
+use crate::wire::limits;
 
 /// Payloads from this size on are not copied next to others.
 const LARGE: usize = 8 << 10;

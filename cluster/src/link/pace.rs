@@ -5,7 +5,8 @@
 //! waits while other tasks that can run now queue theirs; for the more of them, the more the link has carried just now.
 //! No timer is set: a wait ends with the last of that many frames, or when no task is left to run.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
 /// Less than this since the last write: the link is busy, and others that can run now will have more to write.
 const BUSY: Duration = Duration::from_micros(30);

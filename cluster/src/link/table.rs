@@ -3,29 +3,27 @@
 //! Lies under the one lock of [`super::mux`]. Never waits. Bounds: [`limits::STREAMS_PER_LINK_MAX`] streams (held by
 //! who inserts), and [`limits::LINK_UNREAD_BYTES`] unread in all of them together ([`Table::largest_unread`]).
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasher, Hasher},
-    sync::Arc,
-    time::Instant,
-};
+use std::collections::HashMap;
+use std::hash::BuildHasher;
+use std::hash::Hasher;
+use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::{
-    incoming::Violation,
-    mux::{Ended, OpenError},
-    outgoing::Outgoing,
-};
-use crate::{
-    stream::{
-        Context, Opened,
-        inbox::{Delivery, Inbox},
-        lane::Lane,
-    },
-    wire::{Closing, StreamId, limits},
-};
+use super::incoming::Violation;
+use super::mux::Ended;
+use super::mux::OpenError;
+use super::outgoing::Outgoing;
+use crate::stream::Context;
+use crate::stream::Opened;
+use crate::stream::inbox::Delivery;
+use crate::stream::inbox::Inbox;
+use crate::stream::lane::Lane;
+use crate::wire::Closing;
+use crate::wire::StreamId;
+use crate::wire::limits;
 
 pub(super) type Answer = oneshot::Sender<Result<Opened, OpenError>>;
 pub(super) type Deadline = Option<tokio::time::Instant>;

@@ -6,34 +6,51 @@
 //! If it dies: gossip pauses for the restart; the others suspect this node, and the new thread refutes. The
 //! member list and the generation live in the arguments and are kept.
 
-use std::{
-    net::{SocketAddr, UdpSocket},
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
-    time::Duration,
-};
+use std::net::SocketAddr;
+use std::net::UdpSocket;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
-use starling_ids::{Incarnation, NodeId};
-use tokio::sync::{mpsc, oneshot, watch};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use ractor::RpcReplyPort;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
 
-use super::{
-    Identity, MembershipView, Rumour, Seeds,
-    driver::{Look, Peer},
-    outreach::{self, OP_EXCHANGE},
-    thread::{Command, GossipThread, Observer, ThreadArgs},
-    visits::{Visit, serve_here},
-};
-use crate::{
-    discovery::{DirectoryHandle, RecordDelta},
-    security::Keys,
-    session::{Caller, Ops},
-    stream::{Fault, FaultKind},
-    supervise::{ChildSpec, Handle, Restart, TaskOwner, Unavailable, child},
-};
+use super::Identity;
+use super::MembershipView;
+use super::Rumour;
+use super::Seeds;
+use super::driver::Look;
+use super::driver::Peer;
+use super::outreach::OP_EXCHANGE;
+use super::outreach;
+use super::thread::Command;
+use super::thread::GossipThread;
+use super::thread::Observer;
+use super::thread::ThreadArgs;
+use super::visits::Visit;
+use super::visits::serve_here;
+use crate::discovery::DirectoryHandle;
+use crate::discovery::RecordDelta;
+use crate::security::Keys;
+use crate::session::Caller;
+use crate::session::Ops;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::ChildSpec;
+use crate::supervise::Handle;
+use crate::supervise::Restart;
+use crate::supervise::TaskOwner;
+use crate::supervise::Unavailable;
+use crate::supervise::child;
 
 /// Visits and exchanges at a time: as many as the driver checks members, and a few.
 const TASKS_MAX: usize = 72;

@@ -2,7 +2,11 @@
 //!
 //! Called once at start. Asks the kernel's routing table through an unconnected datagram socket; sends nothing.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::IpAddr;
+use std::net::Ipv4Addr;
+use std::net::Ipv6Addr;
+use std::net::SocketAddr;
+use std::net::UdpSocket;
 
 use thiserror::Error;
 

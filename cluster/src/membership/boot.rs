@@ -2,11 +2,12 @@
 //!
 //! Called at start, before anything is sent. Bounds: one file of a few bytes, replaced as a whole.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write},
-    path::{Path, PathBuf},
-};
+use std::fs::File;
+use std::fs;
+use std::io::Write;
+use std::io;
+use std::path::Path;
+use std::path::PathBuf;
 
 use starling_ids::Incarnation;
 use thiserror::Error;

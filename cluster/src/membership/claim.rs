@@ -5,18 +5,24 @@
 //! lives under the name is an error that names `--name`. Bounds: `SILENCE` when no seed answers,
 //! `ALIVE_MAX` when the holder looks alive.
 
-use std::{io, net::SocketAddr, path::Path, time::Duration};
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
 
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 use thiserror::Error;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
+use tokio::time::timeout_at;
 
-use super::{
-    Identity,
-    boot::{self, BootError},
-    message::{self, Opened, Word},
-    socket::SealedSocket,
-};
+use super::Identity;
+use super::boot::BootError;
+use super::boot;
+use super::message::Opened;
+use super::message::Word;
+use super::message;
+use super::socket::SealedSocket;
 use crate::security::Keys;
 
 /// How long seeds have to answer a node that is otherwise free to go.

@@ -25,30 +25,49 @@ mod lifeline;
 mod names;
 mod probe;
 
-use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    net::SocketAddr,
-    sync::mpsc,
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::mpsc;
+use std::time::Duration;
 
-pub use effects::{Effect, Look, MemberView, Outranked, Peer, Proof, VERIFY_MAX};
+pub use effects::Effect;
+pub use effects::Look;
+pub use effects::MemberView;
+pub use effects::Outranked;
+pub use effects::Peer;
+pub use effects::Proof;
+pub use effects::VERIFY_MAX;
 pub use exchange::EXCHANGE_MAX;
-use foca::{Foca, Member, PostcardCodec, State, Timer};
-use rand::{RngExt, SeedableRng, rngs::StdRng};
-use starling_ids::{Incarnation, NodeId};
+use foca::Foca;
+use foca::Member;
+use foca::PostcardCodec;
+use foca::State;
+use foca::Timer;
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use self::{check::Checks, exchange::Schedule, hearsay::Hearsay, lifeline::Lifeline, probe::Probe};
-use super::{
-    Identity,
-    identity::{NameKey, place},
-    index::Index,
-    message::{self, Opened, Rumour},
-    rumours::RumourBook,
-    runtime::Outbox,
-    sizing,
-};
-use crate::{discovery::RecordDelta, security::Dropped};
+use self::check::Checks;
+use self::exchange::Schedule;
+use self::hearsay::Hearsay;
+use self::lifeline::Lifeline;
+use self::probe::Probe;
+use super::Identity;
+use super::identity::NameKey;
+use super::identity::place;
+use super::index::Index;
+use super::message::Opened;
+use super::message::Rumour;
+use super::message;
+use super::rumours::RumourBook;
+use super::runtime::Outbox;
+use super::sizing;
+use crate::discovery::RecordDelta;
+use crate::security::Dropped;
 
 /// The driver wants to be ticked at least this often; a longer silence is a pause of the process.
 const TICK_MAX: Duration = Duration::from_millis(100);

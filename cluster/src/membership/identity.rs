@@ -3,16 +3,22 @@
 //! Called by the driver and, through it, by foca. Pure: it orders by boot counter, then by generation,
 //! never by a clock.
 
-use std::{
-    cell::RefCell,
-    collections::HashMap,
-    fmt,
-    net::{IpAddr, SocketAddr, SocketAddrV4, SocketAddrV6},
-    sync::Arc,
-};
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::net::SocketAddr;
+use std::net::SocketAddrV4;
+use std::net::SocketAddrV6;
+use std::sync::Arc;
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
-use starling_ids::{Incarnation, NodeId};
+use serde::Deserialize;
+use serde::Deserializer;
+use serde::Serialize;
+use serde::Serializer;
+use serde::de;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 use twox_hash::XxHash3_64;
 
 /// A member as gossip names it.

@@ -4,15 +4,16 @@
 //! update. Keeps the digest by which two nodes see whether they agree. Pure. Bounds: one entry of
 //! 16 bytes for each member that foca knows, down ones included.
 
-use std::{
-    collections::HashMap,
-    hash::{BuildHasherDefault, Hasher},
-};
+use std::collections::HashMap;
+use std::hash::BuildHasherDefault;
+use std::hash::Hasher;
 
-use foca::{Member, State};
+use foca::Member;
+use foca::State;
 use starling_ids::Incarnation;
 
-use super::{Identity, identity};
+use super::Identity;
+use super::identity;
 
 /// Into how many parts the members are divided, by name, for the exchange of states.
 ///

@@ -2,12 +2,22 @@
 //!
 //! Called by the driver and the claim of a name at start. Pure: bytes in, bytes out, malformed is an error.
 
-use foca::{Codec, Header, Member, Message, PostcardCodec, State};
-use serde::{Deserialize, Serialize};
-use starling_ids::{Incarnation, NodeId};
+use foca::Codec;
+use foca::Header;
+use foca::Member;
+use foca::Message;
+use foca::PostcardCodec;
+use foca::State;
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use super::{Identity, index::GENERATION_MAX, sizing::PACKET_MAX};
-use crate::{discovery::RecordDelta, security::Dropped};
+use super::Identity;
+use super::index::GENERATION_MAX;
+use super::sizing::PACKET_MAX;
+use crate::discovery::RecordDelta;
+use crate::security::Dropped;
 
 const SWIM: u8 = 0;
 const WORD: u8 = 1;

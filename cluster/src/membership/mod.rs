@@ -37,19 +37,40 @@ mod socket;
 mod thread;
 mod visits;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-pub use actor::{MembershipArgs, MembershipHandle, membership_child};
-pub use advertise::{AdvertiseError, choose as advertise};
-pub use claim::{Claim, ClaimError, claim};
-pub use driver::{Driver, EXCHANGE_MAX, Effect, Look, MemberView, Outranked, Peer, Proof, VERIFY_MAX};
-pub use identity::{Identity, place};
+pub use actor::MembershipArgs;
+pub use actor::MembershipHandle;
+pub use actor::membership_child;
+pub use advertise::AdvertiseError;
+pub use advertise::choose as advertise;
+pub use claim::Claim;
+pub use claim::ClaimError;
+pub use claim::claim;
+pub use driver::Driver;
+pub use driver::EXCHANGE_MAX;
+pub use driver::Effect;
+pub use driver::Look;
+pub use driver::MemberView;
+pub use driver::Outranked;
+pub use driver::Peer;
+pub use driver::Proof;
+pub use driver::VERIFY_MAX;
+pub use identity::Identity;
+pub use identity::place;
 pub use message::Rumour;
 pub use outreach::OP_EXCHANGE;
-pub use seeds::{Lookup, Seed, SeedError, Seeds};
+pub use seeds::Lookup;
+pub use seeds::Seed;
+pub use seeds::SeedError;
+pub use seeds::Seeds;
 pub use socket::bind_pair;
 use starling_ids::NodeId;
-pub use visits::{Ask, Visit, ask_by_session, visits};
+pub use visits::Ask;
+pub use visits::Visit;
+pub use visits::ask_by_session;
+pub use visits::visits;
 
 /// What gossip says now. Published through a watch: only the latest one counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -4,9 +4,13 @@
 //! each packet and cannot tell a death from a join. Pure. Bounds: [`NEWS_MAX`] items; the one told most often
 //! makes way. Deaths, suspicions and refutations go before joins.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
+use std::collections::VecDeque;
 
-use foca::{Codec, Member, PostcardCodec, State};
+use foca::Codec;
+use foca::Member;
+use foca::PostcardCodec;
+use foca::State;
 
 use super::Identity;
 
@@ -144,7 +148,8 @@ impl Lane {
 mod tests {
     use std::net::SocketAddr;
 
-    use starling_ids::{Incarnation, NodeId};
+    use starling_ids::Incarnation;
+    use starling_ids::NodeId;
 
     use super::*;
 

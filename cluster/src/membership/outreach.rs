@@ -4,23 +4,21 @@
 //! [`STEP_WAIT`] for each question of an exchange, [`STEPS_MAX`] questions; of visits see [`super::visits`]. If
 //! a task dies, the driver goes on without its answer.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::timeout,
-};
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
-use super::{
-    driver::{Look, Peer},
-    thread::Command,
-    visits::Visit,
-};
-use crate::{
-    session::Caller,
-    stream::{Fault, FaultKind},
-};
+use super::driver::Look;
+use super::driver::Peer;
+use super::thread::Command;
+use super::visits::Visit;
+use crate::session::Caller;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 /// The operation that answers one question of an exchange of states.
 pub const OP_EXCHANGE: &str = "membership/exchange";

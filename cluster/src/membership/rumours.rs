@@ -2,12 +2,16 @@
 //!
 //! Called by foca for each rumour in a packet. Pure. Bounds: one entry for each name, [`NAMES_MAX`] at most.
 
-use std::{collections::BTreeMap, sync::mpsc};
+use std::collections::BTreeMap;
+use std::sync::mpsc;
 
-use foca::{BroadcastHandler, Invalidates};
-use starling_ids::{Incarnation, NodeId};
+use foca::BroadcastHandler;
+use foca::Invalidates;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use super::{Identity, message::Rumour};
+use super::Identity;
+use super::message::Rumour;
 use crate::discovery::DELTA_MAX;
 
 /// Names remembered; beyond it all are forgotten, which costs some packets and no correctness.

@@ -3,12 +3,22 @@
 //! Called by foca during a call of the driver, emptied by the driver after it. Pure. Bounds: what one call yields;
 //! timers are one of each kind and one for each down member.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use foca::{Codec, Header, Message, Notification, PostcardCodec, Runtime, Timer};
+use foca::Codec;
+use foca::Header;
+use foca::Message;
+use foca::Notification;
+use foca::PostcardCodec;
+use foca::Runtime;
+use foca::Timer;
 use starling_ids::NodeId;
 
-use super::{Identity, message, news::News};
+use super::Identity;
+use super::message;
+use super::news::News;
 
 /// Collected during one call.
 #[derive(Debug, Default)]

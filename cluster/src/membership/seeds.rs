@@ -5,16 +5,18 @@
 //! fails. Called by the gossip thread, at start, and by whoever looks for members.
 //! Bounds: [`RESOLVE_MAX`] for one name, [`FILE_MAX`] bytes of a file, [`ADDRESSES_MAX`] addresses in all.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    io::{self, Read},
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    str::FromStr,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::Read;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use starling_ids::Metric;

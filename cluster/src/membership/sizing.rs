@@ -3,14 +3,15 @@
 //! Called by the driver at start and whenever the cluster leaves its size class. Pure: one table, for 3 to 10,000 nodes
 //! and more.
 
-use std::{
-    num::{NonZeroU8, NonZeroUsize},
-    time::Duration,
-};
+use std::num::NonZeroU8;
+use std::num::NonZeroUsize;
+use std::time::Duration;
 
-use foca::{Config, PeriodicParams};
+use foca::Config;
+use foca::PeriodicParams;
 
-use crate::security::{DATAGRAM_MAX, SEAL_OVERHEAD};
+use crate::security::DATAGRAM_MAX;
+use crate::security::SEAL_OVERHEAD;
 
 /// One probe of one member in each period. The same at every size, because foca cannot change it while it runs.
 pub(super) const PROBE_PERIOD: Duration = Duration::from_millis(500);

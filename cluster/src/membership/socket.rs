@@ -3,17 +3,27 @@
 //! Called by the gossip thread and the claim of a name. Never blocks: a full send buffer drops the packet, which
 //! gossip repeats. Bounds: one datagram buffer.
 
-use std::{
-    io,
-    net::{SocketAddr, TcpListener, UdpSocket as StdSocket},
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::io;
+use std::net::SocketAddr;
+use std::net::TcpListener;
+use std::net::UdpSocket as StdSocket;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_ids::{Incarnation, Metric, NodeId};
-use tokio::{net::UdpSocket, sync::watch};
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::NodeId;
+use tokio::net::UdpSocket;
+use tokio::sync::watch;
 
-use crate::security::{DATAGRAM_MAX, Dropped, KeyRing, Keys, Opener, Sealer, SenderId};
+use crate::security::DATAGRAM_MAX;
+use crate::security::Dropped;
+use crate::security::KeyRing;
+use crate::security::Keys;
+use crate::security::Opener;
+use crate::security::Sealer;
+use crate::security::SenderId;
 
 /// Tries at finding one port that is free for both protocols.
 const PORT_TRIES: usize = 16;

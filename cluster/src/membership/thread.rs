@@ -4,30 +4,38 @@
 //! member list through a watch and calls the observer. Bounds: [`COMMANDS_MAX`] commands wait; one resolver
 //! task. If it dies, the actor hears it through [`GossipThread::ended`] and starts another one.
 
-use std::{
-    io,
-    net::UdpSocket as StdSocket,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
-    thread::JoinHandle,
-    time::{Duration, Instant},
-};
+use std::io;
+use std::net::UdpSocket as StdSocket;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
-use starling_ids::{Incarnation, Metric, NodeId};
-use tokio::{
-    sync::{mpsc, oneshot, watch},
-    task::JoinSet,
-};
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::NodeId;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
-use super::{
-    Driver, Effect, Identity, MembershipView, Outranked, Rumour, Seeds,
-    driver::{Look, Peer, Proof},
-    socket::{SealedSocket, count_dropped},
-};
-use crate::{discovery::RecordDelta, security::Keys};
+use super::Driver;
+use super::Effect;
+use super::Identity;
+use super::MembershipView;
+use super::Outranked;
+use super::Rumour;
+use super::Seeds;
+use super::driver::Look;
+use super::driver::Peer;
+use super::driver::Proof;
+use super::socket::SealedSocket;
+use super::socket::count_dropped;
+use crate::discovery::RecordDelta;
+use crate::security::Keys;
 
 /// Commands that may wait for the thread.
 const COMMANDS_MAX: usize = 256;

@@ -8,26 +8,34 @@
 //! Run in tasks of the Membership actor. Bounds: [`KNOCKS_MAX`] knocks and [`HANDSHAKES_MAX`] handshakes at a time,
 //! [`VISIT_TIME`] each.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
-};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use tokio::{net::TcpStream, sync::Semaphore, time::timeout};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
-use super::{
-    driver::{Look, Peer, Proof, VERIFY_MAX},
-    outreach::{addressed, for_address},
-};
-use crate::{
-    security::{Alpn, Tls, TlsError},
-    session::{Caller, Ops},
-    stream::{Fault, FaultKind},
-};
+use super::driver::Look;
+use super::driver::Peer;
+use super::driver::Proof;
+use super::driver::VERIFY_MAX;
+use super::outreach::addressed;
+use super::outreach::for_address;
+use crate::security::Alpn;
+use crate::security::Tls;
+use crate::security::TlsError;
+use crate::session::Caller;
+use crate::session::Ops;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 /// The operation by which a node shows that it is there.
 pub(super) const OP_HERE: &str = "membership/here";

@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 use thiserror::Error;
 
 use super::Mesh;

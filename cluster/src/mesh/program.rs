@@ -2,16 +2,18 @@
 //!
 //! Called by [`crate::program`] alone.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
+use std::sync::Weak;
 
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use super::{Inner, Mesh};
-use crate::{
-    discovery::{NodeRecord, Snapshot},
-    program::Programs,
-    stream::StreamError,
-};
+use super::Inner;
+use super::Mesh;
+use crate::discovery::NodeRecord;
+use crate::discovery::Snapshot;
+use crate::program::Programs;
+use crate::stream::StreamError;
 
 /// A handle that keeps no node alive; for handlers that the node itself holds.
 #[derive(Clone)]

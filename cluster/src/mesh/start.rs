@@ -2,29 +2,66 @@
 //!
 //! Called by [`Mesh::start`] once the port is bound and the name claimed. Never runs twice for one node.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::net::SocketAddr;
+use std::sync::Arc;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_ids::{EndpointName, Incarnation};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
 use tokio::net::TcpListener;
 
-use super::{CLUSTER, ClusterError, Inner, Mesh};
-use crate::{
-    blobs::{BLOB_ENDPOINT, BlobDoor, Shelf},
-    config::ClusterConfig,
-    discovery::{DirectoryArgs, DirectoryHandle, NodeRecord, directory_child},
-    keys::{KeeperArgs, KeyRoller, keeper_child},
-    link::{CONTROL_ENDPOINT, ControlEndpoint, LinkLayer, LinkSetup},
-    membership::{
-        Ask, MembershipArgs, MembershipHandle, Peer, Seeds, Visit, ask_by_session, membership_child, view_watch, visits,
-    },
-    program::Programs,
-    security::{Alpn, Tls},
-    session::{Caller, Dial, Ops, SessionStream, SessionsHandle, control_child, sessions_child},
-    stream::Endpoints,
-    supervise::{ChildSpec, Handle, Restart, SupervisorHandle, TaskOwner, Tasks, child},
-    wire::{Hello, Party, limits},
-};
+use super::CLUSTER;
+use super::ClusterError;
+use super::Inner;
+use super::Mesh;
+use crate::blobs::BLOB_ENDPOINT;
+use crate::blobs::BlobDoor;
+use crate::blobs::Shelf;
+use crate::config::ClusterConfig;
+use crate::discovery::DirectoryArgs;
+use crate::discovery::DirectoryHandle;
+use crate::discovery::NodeRecord;
+use crate::discovery::directory_child;
+use crate::keys::KeeperArgs;
+use crate::keys::KeyRoller;
+use crate::keys::keeper_child;
+use crate::link::CONTROL_ENDPOINT;
+use crate::link::ControlEndpoint;
+use crate::link::LinkLayer;
+use crate::link::LinkSetup;
+use crate::membership::Ask;
+use crate::membership::MembershipArgs;
+use crate::membership::MembershipHandle;
+use crate::membership::Peer;
+use crate::membership::Seeds;
+use crate::membership::Visit;
+use crate::membership::ask_by_session;
+use crate::membership::membership_child;
+use crate::membership::view_watch;
+use crate::membership::visits;
+use crate::program::Programs;
+use crate::security::Alpn;
+use crate::security::Tls;
+use crate::session::Caller;
+use crate::session::Dial;
+use crate::session::Ops;
+use crate::session::SessionStream;
+use crate::session::SessionsHandle;
+use crate::session::control_child;
+use crate::session::sessions_child;
+use crate::stream::Endpoints;
+use crate::supervise::ChildSpec;
+use crate::supervise::Handle;
+use crate::supervise::Restart;
+use crate::supervise::SupervisorHandle;
+use crate::supervise::TaskOwner;
+use crate::supervise::Tasks;
+use crate::supervise::child;
+use crate::wire::Hello;
+use crate::wire::Party;
+use crate::wire::limits;
 
 /// What a start has found out before it starts actors.
 pub(super) struct Start {

@@ -1,18 +1,21 @@
 //! Whole nodes in one process: join, find one another, talk, leave.
 
-use std::{net::SocketAddr, path::Path};
+use std::net::SocketAddr;
+use std::path::Path;
 
 use futures::future::BoxFuture;
 use starling_ids::RequestId;
 
 use super::*;
-use crate::{
-    config::Timings,
-    discovery::{Instance, InstanceKind, Lifecycle},
-    link::ControlClient,
-    security::ClusterKey,
-    stream::{FaultKind, Incoming, StreamHandler},
-};
+use crate::config::Timings;
+use crate::discovery::Instance;
+use crate::discovery::InstanceKind;
+use crate::discovery::Lifecycle;
+use crate::link::ControlClient;
+use crate::security::ClusterKey;
+use crate::stream::FaultKind;
+use crate::stream::Incoming;
+use crate::stream::StreamHandler;
 
 struct Echo;
 

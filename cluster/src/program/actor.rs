@@ -4,23 +4,31 @@
 //! makes a new value. Parent: the supervisor `programs`. Bounds: [`WAITING_MAX`] requests in the mailbox.
 //! If it dies: who waits for an answer is told that it is unavailable; its supervisor makes it anew.
 
-use std::{marker::PhantomData, sync::Arc, time::Duration};
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
 
-use ractor::{ActorProcessingErr, ActorRef};
-use serde::{Serialize, de::DeserializeOwned};
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use starling_ids::NodeId;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
 
-use super::{
-    call::{CallInfo, current_call},
-    monitor::{Life, Monitor, StopReason},
-    owners::{Myself, as_actor},
-};
-use crate::{
-    mesh::Mesh,
-    stream::{Fault, FaultKind},
-    supervise::Handle,
-};
+use super::call::CallInfo;
+use super::call::current_call;
+use super::monitor::Life;
+use super::monitor::Monitor;
+use super::monitor::StopReason;
+use super::owners::Myself;
+use super::owners::as_actor;
+use crate::mesh::Mesh;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::Handle;
 
 /// Requests that may wait for one actor.
 const WAITING_MAX: usize = 1_024;

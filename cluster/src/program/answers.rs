@@ -2,20 +2,21 @@
 //!
 //! Made by [`super::Client`]. Dropping one cancels the call. Bounds: those of the stream below.
 
-use std::{
-    pin::Pin,
-    task::{Context, Poll},
-};
+use std::pin::Pin;
+use std::task::Context;
+use std::task::Poll;
 
-use futures::{Stream, StreamExt, stream::BoxStream};
-use serde::{Serialize, de::DeserializeOwned};
+use futures::Stream;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use super::{
-    error::CallError,
-    halves::{Receiver, Sender},
-    instances::InstanceId,
-    tries::InFlight,
-};
+use super::error::CallError;
+use super::halves::Receiver;
+use super::halves::Sender;
+use super::instances::InstanceId;
+use super::tries::InFlight;
 
 /// Answers as they come; a [`Stream`] that ends after a clean end or the first error.
 pub struct Answers<T> {

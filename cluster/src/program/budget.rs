@@ -2,7 +2,8 @@
 //!
 //! Called by clients before each retry. Bounds: [`RETRIES_SAVED`] retries in a row.
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
 
 /// Retries that can be saved up, and that a new client may make.
 const RETRIES_SAVED: u32 = 10;

@@ -3,9 +3,11 @@
 //! Set around every handler; read by clients. It belongs to the task of the handler: a task that the handler starts
 //! on its own sees it through [`CallInfo::scope`]. Bounds: none.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_ids::{NodeId, RequestId};
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 use tokio::time::Instant;
 
 use crate::stream::Context;

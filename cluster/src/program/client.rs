@@ -4,28 +4,42 @@
 //! deadline, the number of tries and the endpoint's [`super::budget::RetryBudget`]. Never: retries after the first
 //! answer, or a request that was wrong.
 
-use std::{marker::PhantomData, sync::Arc, time::Duration};
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Serialize, de::DeserializeOwned};
-use starling_ids::{AttemptId, EndpointName, Metric};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use starling_ids::AttemptId;
+use starling_ids::EndpointName;
+use starling_ids::Metric;
 use tokio::time::Instant;
 
-use super::{
-    answers::{Answers, Duplex, from_receiver},
-    call::outgoing,
-    codec::{decode, encode},
-    error::{CallError, DirectoryFault, RequestFault},
-    halves::{Receiver, Sender},
-    instances::{self, InstanceId, InstanceView},
-    pick::{Candidate, Picker, callable},
-    tries::{InFlight, Shared},
-};
-use crate::{
-    discovery::Snapshot,
-    mesh::Mesh,
-    stream::{Advice, Context, Opened},
-};
+use super::answers::Answers;
+use super::answers::Duplex;
+use super::answers::from_receiver;
+use super::call::outgoing;
+use super::codec::decode;
+use super::codec::encode;
+use super::error::CallError;
+use super::error::DirectoryFault;
+use super::error::RequestFault;
+use super::halves::Receiver;
+use super::halves::Sender;
+use super::instances::InstanceId;
+use super::instances::InstanceView;
+use super::instances;
+use super::pick::Candidate;
+use super::pick::Picker;
+use super::pick::callable;
+use super::tries::InFlight;
+use super::tries::Shared;
+use crate::discovery::Snapshot;
+use crate::mesh::Mesh;
+use crate::stream::Advice;
+use crate::stream::Context;
+use crate::stream::Opened;
 
 /// Time allowed for a call, unless set otherwise.
 const DEADLINE: Duration = Duration::from_secs(30);

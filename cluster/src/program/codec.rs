@@ -3,10 +3,12 @@
 //! Called wherever a typed value becomes a frame or the other way round. Pure.
 
 use bytes::Bytes;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::error::RequestFault;
-use crate::stream::{Fault, FaultKind};
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 /// Encodes a value of this process; one that serde cannot express is a fault of the program.
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RequestFault> {
@@ -31,7 +33,8 @@ pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fau
 
 #[cfg(test)]
 mod tests {
-    use serde::{Deserialize, Serialize};
+    use serde::Deserialize;
+    use serde::Serialize;
 
     use super::*;
 

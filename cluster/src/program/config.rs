@@ -3,15 +3,20 @@
 //! Called by programs before [`Mesh::join`]. Nothing is checked before the join, so that a configuration is one
 //! expression; what is wrong then is told with the name of the field.
 
-use std::{collections::BTreeMap, convert::Infallible, net::SocketAddr, path::PathBuf};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 
-use starling_ids::{NameError, NodeId};
+use starling_ids::NameError;
+use starling_ids::NodeId;
 
-use crate::{
-    config::{ClusterConfig, ConfigError, Timings},
-    mesh::{ClusterError, Mesh},
-    security::KeyRing,
-};
+use crate::config::ClusterConfig;
+use crate::config::ConfigError;
+use crate::config::Timings;
+use crate::mesh::ClusterError;
+use crate::mesh::Mesh;
+use crate::security::KeyRing;
 
 /// Where the key comes from.
 #[derive(Debug, Clone)]

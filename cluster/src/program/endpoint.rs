@@ -3,16 +3,18 @@
 //! `mesh.namespace("shop")?.component("stock")?.endpoint::<Ask, Told>("count")?` names `shop/stock/count`. An
 //! [`Endpoint`] is a name with types: both sides hold one, one serves it, the others call it.
 
-use std::{collections::BTreeMap, marker::PhantomData, sync::Arc};
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::sync::Arc;
 
-use starling_ids::{EndpointName, NameError};
+use starling_ids::EndpointName;
+use starling_ids::NameError;
 
-use super::{
-    client::Client,
-    instances::{self, InstanceView},
-    tries::Shared,
-    watch::InstanceWatch,
-};
+use super::client::Client;
+use super::instances::InstanceView;
+use super::instances;
+use super::tries::Shared;
+use super::watch::InstanceWatch;
 use crate::mesh::Mesh;
 
 /// Requests that one endpoint works on at a time, unless set otherwise.

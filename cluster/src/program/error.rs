@@ -3,10 +3,15 @@
 //! Called by clients. Pure. The two layers stay apart: a [`DirectoryFault`] was known before anything was sent, a
 //! [`RequestFault`] happened to a request that was on its way.
 
-use starling_ids::{EndpointName, Incarnation, NodeId};
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 use thiserror::Error;
 
-use crate::stream::{Advice, Fault, FaultKind, StreamError};
+use crate::stream::Advice;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::StreamError;
 
 /// While gossip brings news of an instance.
 const NEWS_WAIT_MS: u64 = 200;

@@ -3,14 +3,15 @@
 //! Called around every handler; one gate for each endpoint, drained by [`super::ServedEndpoint`], and one for all of a
 //! node, drained when it leaves. Bounds: `max` requests at a time.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicUsize, Ordering},
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
-use crate::stream::{Fault, FaultKind};
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 /// When a refused asker may try again.
 const RETRY_AFTER_MS: u64 = 100;

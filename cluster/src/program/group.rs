@@ -4,26 +4,32 @@
 //! its node, and every node lists the same members as soon as it has the news.
 //! Bounds: [`AT_ONCE`] calls of one broadcast at a time.
 
-use std::{marker::PhantomData, sync::Arc};
+use std::marker::PhantomData;
+use std::sync::Arc;
 
 use futures::StreamExt;
-use serde::{Serialize, de::DeserializeOwned};
-use starling_ids::{EndpointName, NameError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use starling_ids::EndpointName;
+use starling_ids::NameError;
 
-use super::{
-    actor::{Actor, ActorHandle},
-    client::Client,
-    error::CallError,
-    instances::{self, InstanceId, InstanceView},
-    serve::{ServeError, ServedEndpoint, change_instance},
-    spawn::endpoint_of,
-    tries::Shared,
-    watch::InstanceWatch,
-};
-use crate::{
-    discovery::{Instance, InstanceKind, Lifecycle},
-    mesh::Mesh,
-};
+use super::actor::Actor;
+use super::actor::ActorHandle;
+use super::client::Client;
+use super::error::CallError;
+use super::instances::InstanceId;
+use super::instances::InstanceView;
+use super::instances;
+use super::serve::ServeError;
+use super::serve::ServedEndpoint;
+use super::serve::change_instance;
+use super::spawn::endpoint_of;
+use super::tries::Shared;
+use super::watch::InstanceWatch;
+use crate::discovery::Instance;
+use crate::discovery::InstanceKind;
+use crate::discovery::Lifecycle;
+use crate::mesh::Mesh;
 
 /// How endpoints of actors begin.
 const ACTORS: &str = "starling/program/";

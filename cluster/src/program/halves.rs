@@ -5,14 +5,16 @@
 
 use std::marker::PhantomData;
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
-use super::{
-    codec::{decode, encode},
-    error::CallError,
-};
-use crate::stream::{Fault, StreamRx, StreamTx};
+use super::codec::decode;
+use super::codec::encode;
+use super::error::CallError;
+use crate::stream::Fault;
+use crate::stream::StreamRx;
+use crate::stream::StreamTx;
 
 /// Sends values of one type.
 #[derive(Debug)]

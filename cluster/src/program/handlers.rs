@@ -4,22 +4,34 @@
 //! [`ANSWER_IN_ACCEPT`]; a later one is a frame, so that a slow handler is not bound by the opener's wait for a verdict
 //! and is dropped when its asker leaves. Bounds: the gate's.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, Stream, StreamExt, future::BoxFuture};
+use futures::FutureExt;
+use futures::Stream;
+use futures::StreamExt;
+use futures::future::BoxFuture;
 use metrics::Gauge;
-use serde::{Serialize, de::DeserializeOwned};
-use starling_ids::{Metric, NodeId};
-use tokio::time::{Instant, timeout_at};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use starling_ids::Metric;
+use starling_ids::NodeId;
+use tokio::time::Instant;
+use tokio::time::timeout_at;
 
-use super::{
-    call::CallInfo,
-    codec::{decode_request, encode_reply},
-    gate::{Gate, Pass},
-    opening::Opening,
-};
-use crate::stream::{Acceptor, Fault, FaultKind, Incoming, StreamHandler, StreamTx};
+use super::call::CallInfo;
+use super::codec::decode_request;
+use super::codec::encode_reply;
+use super::gate::Gate;
+use super::gate::Pass;
+use super::opening::Opening;
+use crate::stream::Acceptor;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Incoming;
+use crate::stream::StreamHandler;
+use crate::stream::StreamTx;
 
 /// A handler that takes longer is accepted without an answer yet.
 const ANSWER_IN_ACCEPT: Duration = Duration::from_secs(1);

@@ -2,11 +2,18 @@
 //!
 //! Called by clients and watches with the directory's snapshot. Bounds: one row an instance.
 
-use std::{cmp::Ordering, collections::BTreeMap};
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
-use starling_ids::{EndpointName, Incarnation, NodeId};
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use crate::discovery::{InstanceKind, Lifecycle, NodeState, Routable, Snapshot};
+use crate::discovery::InstanceKind;
+use crate::discovery::Lifecycle;
+use crate::discovery::NodeState;
+use crate::discovery::Routable;
+use crate::discovery::Snapshot;
 
 /// One instance in one life of its node. After a restart of the node it is another instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -4,26 +4,41 @@
 //! the directory says that a node is down. Bounds: one stream a monitor; a reader that falls behind sees the newest
 //! state, with all restarts counted.
 
-use std::{
-    collections::VecDeque,
-    pin::Pin,
-    sync::Arc,
-    task::{Context as Poller, Poll},
-    time::Duration,
-};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Context as Poller;
+use std::task::Poll;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream};
-use serde::{Deserialize, Serialize};
-use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
+use futures::FutureExt;
+use futures::Stream;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 use tokio::sync::watch;
 
-use super::codec::{decode, decode_request, encode_reply};
-use crate::{
-    discovery::Snapshot,
-    mesh::{Mesh, WeakMesh},
-    stream::{Context, Fault, FaultKind, Incoming, StreamError, StreamHandler, StreamRx, StreamTx},
-};
+use super::codec::decode;
+use super::codec::decode_request;
+use super::codec::encode_reply;
+use crate::discovery::Snapshot;
+use crate::mesh::Mesh;
+use crate::mesh::WeakMesh;
+use crate::stream::Context;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Incoming;
+use crate::stream::StreamError;
+use crate::stream::StreamHandler;
+use crate::stream::StreamRx;
+use crate::stream::StreamTx;
 
 /// Where a node tells about its actors.
 const MONITOR_ENDPOINT: &str = "starling/programs/monitor";

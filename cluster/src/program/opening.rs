@@ -3,17 +3,23 @@
 //! Handed to handlers of [`super::Endpoint::serve_opening`]. Until it is accepted no data flows and the asker waits for
 //! the verdict, at most 30 s and never past its deadline. Bounds: none of its own.
 
-use std::{
-    marker::PhantomData,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
 
 use bytes::Bytes;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 
-use super::halves::{Receiver, Sender};
-use crate::stream::{Acceptor, Fault, FaultKind, StreamTx};
+use super::halves::Receiver;
+use super::halves::Sender;
+use crate::stream::Acceptor;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::StreamTx;
 
 /// A call that wants in. Returning a fault instead of accepting refuses it with that fault.
 #[derive(Debug)]

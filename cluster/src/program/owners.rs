@@ -5,20 +5,27 @@
 //! Parent: the root supervisor. Bounds: one task and one subscription an owner. If it dies: it is started again and
 //! reads who is owned from the book of actors.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
 
-use ractor::{ActorProcessingErr, ActorRef};
-use serde::{Deserialize, Serialize};
-use starling_ids::{Incarnation, NodeId};
-use tokio::task::{AbortHandle, JoinSet};
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use tokio::task::AbortHandle;
+use tokio::task::JoinSet;
 
-use super::monitor::{StopReason, life_over};
-use crate::{
-    discovery::Snapshot,
-    mesh::{Mesh, WeakMesh},
-    stream::{Fault, FaultKind},
-    supervise::FailureSignal,
-};
+use super::monitor::StopReason;
+use super::monitor::life_over;
+use crate::discovery::Snapshot;
+use crate::mesh::Mesh;
+use crate::mesh::WeakMesh;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::FailureSignal;
 
 tokio::task_local! {
     static MYSELF: Arc<Myself>;

@@ -2,7 +2,9 @@
 //!
 //! Called by clients with candidates sorted by node. Never: looks at the directory or a clock.
 
-use std::{fmt, ops::Deref, sync::Arc};
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
 
 use super::instances::InstanceView;
 use crate::discovery::Routable;
@@ -76,13 +78,15 @@ pub(super) fn callable<V: Deref<Target = InstanceView>>(instances: impl Iterator
 mod tests {
     use std::collections::BTreeMap;
 
-    use starling_ids::{EndpointName, Incarnation, NodeId};
+    use starling_ids::EndpointName;
+    use starling_ids::Incarnation;
+    use starling_ids::NodeId;
 
     use super::*;
-    use crate::{
-        discovery::{InstanceKind, Lifecycle, NodeState},
-        program::instances::InstanceId,
-    };
+    use crate::discovery::InstanceKind;
+    use crate::discovery::Lifecycle;
+    use crate::discovery::NodeState;
+    use crate::program::instances::InstanceId;
 
     fn instance(node: &str, lifecycle: Lifecycle, state: NodeState) -> InstanceView {
         InstanceView {
@@ -124,7 +128,8 @@ mod tests {
 
     #[test]
     fn only_those_that_serve_within_reach_are_called_and_suspects_last() {
-        use Lifecycle::{Draining, Serving};
+        use Lifecycle::Draining;
+        use Lifecycle::Serving;
         let all = vec![
             instance("a", Draining, NodeState::Alive),
             instance("b", Serving, NodeState::Suspect),

@@ -4,12 +4,19 @@
 //! local function ([`service_fn`]), or an operator over another service. A pipeline does not know which, so it is the
 //! same locally and remotely, before an endpoint and behind one: [`super::Endpoint::serve_service`] puts one there.
 
-use std::{marker::PhantomData, sync::Arc};
+use std::marker::PhantomData;
+use std::sync::Arc;
 
-use futures::{FutureExt, StreamExt, future::BoxFuture};
-use serde::{Serialize, de::DeserializeOwned};
+use futures::FutureExt;
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
-use super::{RequestFault, answers::Answers, client::Client, error::CallError};
+use super::RequestFault;
+use super::answers::Answers;
+use super::client::Client;
+use super::error::CallError;
 use crate::stream::Fault;
 
 /// Turns a request into answers.

@@ -4,33 +4,46 @@
 //! children of the supervisor `programs`, which never gives up: one that fails over and over is slowed by its backoff
 //! and takes no other with it. Bounds: those of [`super::spawn`].
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::RwLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use starling_ids::EndpointName;
-use tokio::sync::{Notify, OnceCell, watch};
+use tokio::sync::Notify;
+use tokio::sync::OnceCell;
+use tokio::sync::watch;
 
-use super::{
-    gate::Gate,
-    handlers::{Door, Run},
-    monitor::{Life, StopReason},
-    owners::{Owner, Owners},
-    spawn::{SpawnError, SpawnRequest},
-};
-use crate::{
-    discovery::{InstanceKind, Lifecycle},
-    mesh::{Mesh, WeakMesh},
-    near,
-    stream::{Endpoints, Fault, FaultKind},
-    supervise::{Handle, Policy, Restart, SuperviseError, SupervisorHandle, child},
-};
+use super::gate::Gate;
+use super::handlers::Door;
+use super::handlers::Run;
+use super::monitor::Life;
+use super::monitor::StopReason;
+use super::owners::Owner;
+use super::owners::Owners;
+use super::spawn::SpawnError;
+use super::spawn::SpawnRequest;
+use crate::discovery::InstanceKind;
+use crate::discovery::Lifecycle;
+use crate::mesh::Mesh;
+use crate::mesh::WeakMesh;
+use crate::near;
+use crate::stream::Endpoints;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::Handle;
+use crate::supervise::Policy;
+use crate::supervise::Restart;
+use crate::supervise::SuperviseError;
+use crate::supervise::SupervisorHandle;
+use crate::supervise::child;
 
 pub(super) type Factory = dyn Fn(Mesh, SpawnRequest) -> BoxFuture<'static, Result<(), Fault>> + Send + Sync;
 

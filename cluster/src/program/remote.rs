@@ -3,30 +3,36 @@
 //! Called by programs. Starting and stopping are control operations; requests are streams to the actor's own
 //! endpoint, in the incarnation that it was started in. Bounds: a deadline on each; one outbox a handle.
 
-use std::{marker::PhantomData, sync::Arc, time::Duration};
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde::Serialize;
 use serde_bytes::ByteBuf;
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 use tokio::time::Instant;
 
-use super::{
-    actor::Actor,
-    client::Client,
-    codec::{decode_request, encode_reply},
-    error::CallError,
-    instances::InstanceId,
-    monitor::Monitor,
-    owners::Owner,
-    spawn::{OP_SPAWN, OP_STOP, SpawnError, SpawnRequest, endpoint_of},
-    told::{Outbox, TellError},
-    tries::Shared,
-};
-use crate::{
-    mesh::Mesh,
-    stream::{Fault, FaultKind},
-    supervise::Restart,
-};
+use super::actor::Actor;
+use super::client::Client;
+use super::codec::decode_request;
+use super::codec::encode_reply;
+use super::error::CallError;
+use super::instances::InstanceId;
+use super::monitor::Monitor;
+use super::owners::Owner;
+use super::spawn::OP_SPAWN;
+use super::spawn::OP_STOP;
+use super::spawn::SpawnError;
+use super::spawn::SpawnRequest;
+use super::spawn::endpoint_of;
+use super::told::Outbox;
+use super::told::TellError;
+use super::tries::Shared;
+use crate::mesh::Mesh;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::Restart;
 
 /// With whom an actor that was started from elsewhere ends.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -3,28 +3,35 @@
 //! Called through [`Endpoint`]. The instance is in the directory while the guard lives. Bounds:
 //! [`super::endpoint::IN_FLIGHT_MAX`] requests at a time unless set otherwise.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::Stream;
-use serde::{Serialize, de::DeserializeOwned};
-use starling_ids::{EndpointName, NameError};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use starling_ids::EndpointName;
+use starling_ids::NameError;
 use thiserror::Error;
 
-use super::{
-    endpoint::Endpoint,
-    gate::Gate,
-    halves::{Receiver, Sender},
-    handlers::{self, Run},
-    instances::InstanceId,
-    opening::Opening,
-    pipeline::Service,
-};
-use crate::{
-    discovery::{Instance, InstanceKind, Lifecycle, PublishError},
-    mesh::Mesh,
-    stream::{Fault, FaultKind},
-    supervise::{Handle, Unavailable},
-};
+use super::endpoint::Endpoint;
+use super::gate::Gate;
+use super::halves::Receiver;
+use super::halves::Sender;
+use super::handlers::Run;
+use super::handlers;
+use super::instances::InstanceId;
+use super::opening::Opening;
+use super::pipeline::Service;
+use crate::discovery::Instance;
+use crate::discovery::InstanceKind;
+use crate::discovery::Lifecycle;
+use crate::discovery::PublishError;
+use crate::mesh::Mesh;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::Handle;
+use crate::supervise::Unavailable;
 
 /// Why an endpoint is not served.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

@@ -3,31 +3,49 @@
 //! Called through [`Mesh`] and by the control operations `program/spawn` and `program/stop`. Bounds: [`ACTORS_MAX`]
 //! actors, [`ASKERS_MAX`] requests of other nodes at one of them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use serde::Deserialize;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
-use starling_ids::{EndpointName, NameError, NodeId};
+use starling_ids::EndpointName;
+use starling_ids::NameError;
+use starling_ids::NodeId;
 use thiserror::Error;
 use tokio::sync::watch;
 
-use super::{
-    actor::{Actor, ActorHandle, Begin, Host, Mailbox, Make},
-    codec::{decode_request, encode_reply},
-    gate::Gate,
-    handlers::{self, Asked, Run},
-    monitor::{self, Life, StopReason},
-    owners::Owner,
-    programs::{Entry, Programs},
-    told,
-};
-use crate::{
-    mesh::{Mesh, WeakMesh},
-    stream::{Fault, FaultKind},
-    supervise::{Restart, SuperviseError, child},
-};
+use super::actor::Actor;
+use super::actor::ActorHandle;
+use super::actor::Begin;
+use super::actor::Host;
+use super::actor::Mailbox;
+use super::actor::Make;
+use super::codec::decode_request;
+use super::codec::encode_reply;
+use super::gate::Gate;
+use super::handlers::Asked;
+use super::handlers::Run;
+use super::handlers;
+use super::monitor::Life;
+use super::monitor::StopReason;
+use super::monitor;
+use super::owners::Owner;
+use super::programs::Entry;
+use super::programs::Programs;
+use super::told;
+use crate::mesh::Mesh;
+use crate::mesh::WeakMesh;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::Restart;
+use crate::supervise::SuperviseError;
+use crate::supervise::child;
 
 /// Starts an actor on the node asked.
 pub(super) const OP_SPAWN: &str = "program/spawn";

@@ -5,38 +5,48 @@
 //! actor's mailbox. Bounds: [`MESSAGES_MAX`] messages and [`BYTES_MAX`] bytes an outbox; behind it the stream's window
 //! and the actor's mailbox, so a slow actor fills its senders' outboxes and no memory. Delivery is at most once.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use serde_bytes::ByteBuf;
-use starling_ids::{Metric, NodeId, RequestId};
+use starling_ids::Metric;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 use thiserror::Error;
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio::time::sleep;
 
-use super::{
-    actor::{Actor, Mailbox},
-    call::{CallInfo, current_call},
-    codec::{decode_request, encode},
-    error::{CallError, DirectoryFault, RequestFault},
-    gate::Pass,
-    handlers::{Asked, Run},
-    instances::InstanceId,
-    monitor::Life,
-};
-use crate::{
-    mesh::Mesh,
-    stream::{Advice, Context, Fault, FaultKind, Opened, StreamError},
-    wire::limits::FRAME_PAYLOAD_MAX,
-};
+use super::actor::Actor;
+use super::actor::Mailbox;
+use super::call::CallInfo;
+use super::call::current_call;
+use super::codec::decode_request;
+use super::codec::encode;
+use super::error::CallError;
+use super::error::DirectoryFault;
+use super::error::RequestFault;
+use super::gate::Pass;
+use super::handlers::Asked;
+use super::handlers::Run;
+use super::instances::InstanceId;
+use super::monitor::Life;
+use crate::mesh::Mesh;
+use crate::stream::Advice;
+use crate::stream::Context;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::wire::limits::FRAME_PAYLOAD_MAX;
 
 /// Messages that wait for one actor on this node.
 const MESSAGES_MAX: usize = 1_024;

@@ -3,24 +3,26 @@
 //! Called by [`super::Client`] for each try. Bounds: one count an instance with open requests; the instances of one
 //! snapshot, kept so that they are not put together for each call.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicUsize, Ordering},
-    },
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 
 use starling_ids::EndpointName;
 
-use super::{
-    budget::RetryBudget,
-    endpoint::RESERVED,
-    error::DirectoryFault,
-    instances::{self, InstanceId, InstanceView},
-    pick::{Candidate, Picker, callable},
-};
-use crate::{discovery::Snapshot, near};
+use super::budget::RetryBudget;
+use super::endpoint::RESERVED;
+use super::error::DirectoryFault;
+use super::instances::InstanceId;
+use super::instances::InstanceView;
+use super::instances;
+use super::pick::Candidate;
+use super::pick::Picker;
+use super::pick::callable;
+use crate::discovery::Snapshot;
+use crate::near;
 
 /// Open requests by instance.
 #[derive(Debug, Default)]

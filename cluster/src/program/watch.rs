@@ -3,18 +3,22 @@
 //! Called by programs. A reader that falls behind gets fewer, larger differences, never a gap. Bounds: at most
 //! [`EVENTS_MAX`] events wait; more become one resync.
 
-use std::{
-    collections::VecDeque,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Context;
+use std::task::Poll;
 
-use futures::{Stream, StreamExt, stream::BoxStream};
+use futures::Stream;
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use tokio::sync::watch;
 
-use super::instances::{self, InstanceEvent, InstanceView};
-use crate::{discovery::Snapshot, mesh::Mesh};
+use super::instances::InstanceEvent;
+use super::instances::InstanceView;
+use super::instances;
+use crate::discovery::Snapshot;
+use crate::mesh::Mesh;
 
 /// Changes told one by one; more at once are told as a whole.
 const EVENTS_MAX: usize = 256;

@@ -9,19 +9,29 @@
 //! Called by [`super::tls`]. Never: writes a certificate anywhere.
 
 use hkdf::Hkdf;
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-};
-use rustls::{
-    DistinguishedName, RootCertStore,
-    crypto::CryptoProvider,
-    pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName},
-    sign::CertifiedKey,
-};
-use sha2::{Digest, Sha256};
+use rcgen::BasicConstraints;
+use rcgen::CertificateParams;
+use rcgen::DnType;
+use rcgen::ExtendedKeyUsagePurpose;
+use rcgen::IsCa;
+use rcgen::Issuer;
+use rcgen::KeyPair;
+use rcgen::KeyUsagePurpose;
+use rustls::DistinguishedName;
+use rustls::RootCertStore;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::PrivateKeyDer;
+use rustls::pki_types::PrivatePkcs8KeyDer;
+use rustls::pki_types::ServerName;
+use rustls::sign::CertifiedKey;
+use sha2::Digest;
+use sha2::Sha256;
 use starling_ids::NodeId;
 
-use super::{ClusterKey, KeyId, TlsError};
+use super::ClusterKey;
+use super::KeyId;
+use super::TlsError;
 
 /// The name that every leaf has. Whoever dials it takes any node.
 pub(super) const ANY_NODE: &str = "node.starling";

@@ -3,21 +3,24 @@
 //! For connections whose owner cannot close them in good order: actor sessions. It ends as if the other side had closed
 //! it, once nothing has moved for [`QUIET`], and after [`LOOKS`] times that in any case.
 
-use std::{
-    io,
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::task::Context;
+use std::task::Poll;
+use std::task::ready;
+use std::time::Duration;
 
-use futures::{FutureExt, future::BoxFuture};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::io::AsyncRead;
+use tokio::io::AsyncWrite;
+use tokio::io::ReadBuf;
 
-use super::{Connection, Tls};
+use super::Connection;
+use super::Tls;
 
 /// Answers under way arrive within this time of one another.
 const QUIET: Duration = Duration::from_secs(1);
@@ -95,7 +98,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Fading<S> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncReadExt;
+    use tokio::io::AsyncWriteExt;
 
     use super::*;
 

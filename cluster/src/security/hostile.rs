@@ -1,17 +1,22 @@
 //! Gossip datagrams from an enemy: altered, forged, replayed, cut short, too long, or sealed by somebody who holds a key
 //! and sends nonsense. No panic, no growth without bound. Runs for `STARLING_FUZZ_SECONDS`, else for a moment.
 
-use std::{
-    net::SocketAddr,
-    panic::{AssertUnwindSafe, catch_unwind},
-    time::{Duration, Instant},
-};
+use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
+use std::panic::catch_unwind;
+use std::time::Duration;
+use std::time::Instant;
 
-use rand::{RngExt, SeedableRng, rngs::StdRng};
-use starling_ids::{Incarnation, NodeId};
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
 use super::*;
-use crate::membership::{Driver, Effect, Identity};
+use crate::membership::Driver;
+use crate::membership::Effect;
+use crate::membership::Identity;
 
 const CLUSTER: &str = "fuzz";
 /// Members that an enemy with a key can make up before the victim is begun anew.

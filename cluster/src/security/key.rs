@@ -5,15 +5,15 @@
 //! label, so that none of them says anything about another. Pure. Never prints the secret; its memory is wiped when
 //! the last copy is dropped.
 
-use std::{
-    fmt,
-    str::FromStr,
-    sync::Arc,
-    sync::atomic::{Ordering, compiler_fence},
-};
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::atomic::compiler_fence;
 
 use hkdf::Hkdf;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use sha2::Sha256;
 use thiserror::Error;
 

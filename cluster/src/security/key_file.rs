@@ -3,15 +3,21 @@
 //! Called at start, by `starling keys`, and when a ring changes. Never overwrites a file with an older ring, and a
 //! file of this name never holds half a ring. Bounds: [`FILE_MAX`] bytes are read.
 
-use std::{
-    fs::{self, File, OpenOptions},
-    io::{self, Read, Write},
-    path::{Path, PathBuf},
-};
+use std::fs::File;
+use std::fs::OpenOptions;
+use std::fs;
+use std::io::Read;
+use std::io::Write;
+use std::io;
+use std::path::Path;
+use std::path::PathBuf;
 
 use thiserror::Error;
 
-use super::{ClusterKey, KeyRing, key::SecretText, ring::NotARing};
+use super::ClusterKey;
+use super::KeyRing;
+use super::key::SecretText;
+use super::ring::NotARing;
 
 /// Longest key file.
 const FILE_MAX: u64 = 16 << 10;

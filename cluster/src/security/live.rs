@@ -3,14 +3,18 @@
 //! Called by everything that seals, opens, dials or accepts. Never goes back to an older ring. Bounds: one change at a
 //! time; a change writes one small file, so it is made on a thread that may block.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 use tokio::sync::watch;
 
-use super::{ClusterKey, KeyError, KeyId, KeyRing, RingError};
+use super::ClusterKey;
+use super::KeyError;
+use super::KeyId;
+use super::KeyRing;
+use super::RingError;
 
 /// Keys of a running node. Cheap to clone; all clones are one ring.
 #[derive(Clone)]

@@ -4,10 +4,14 @@
 //! are lost independently, so a fifth of all packets may be. The first one that is through counts; the others are closed.
 //! Called by [`super::Tls::connect`], which bounds the time. Bounds: [`ATTEMPTS_MAX`] sockets.
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use futures::{StreamExt, stream::FuturesUnordered};
-use tokio::{net::TcpStream, time::sleep};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::net::TcpStream;
+use tokio::time::sleep;
 
 const ATTEMPTS_MAX: u32 = 4;
 /// Between the beginnings of two attempts: as long as a first SYN has before it is sent again.

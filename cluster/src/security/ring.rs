@@ -12,11 +12,16 @@
 //!                                     key <64 hex digits>
 //! ```
 
-use std::{fmt, path::Path, sync::Arc};
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
 
 use thiserror::Error;
 
-use super::{ClusterKey, KeyId, SealKey, key::SecretText};
+use super::ClusterKey;
+use super::KeyId;
+use super::SealKey;
+use super::key::SecretText;
 
 /// Keys in one ring. A roll needs two.
 pub const KEYS_MAX: usize = 8;

@@ -16,10 +16,15 @@
 
 use std::collections::HashMap;
 
-use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use aws_lc_rs::aead::Aad;
+use aws_lc_rs::aead::CHACHA20_POLY1305;
+use aws_lc_rs::aead::LessSafeKey;
+use aws_lc_rs::aead::Nonce;
+use aws_lc_rs::aead::UnboundKey;
 use hkdf::Hkdf;
 use sha2::Sha256;
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 

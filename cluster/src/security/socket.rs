@@ -3,16 +3,17 @@
 //! The TLS library asks for 4 KiB at a time; without this each of them would be a call into the kernel. Writes pass
 //! through. Bounds: one read buffer of [`PORTION`] for each connection, of which only what arrives becomes resident.
 
-use std::{
-    io::{self, IoSlice},
-    pin::Pin,
-    task::{Context, Poll, ready},
-};
+use std::io::IoSlice;
+use std::io;
+use std::pin::Pin;
+use std::task::Context;
+use std::task::Poll;
+use std::task::ready;
 
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-};
+use tokio::io::AsyncRead;
+use tokio::io::AsyncWrite;
+use tokio::io::ReadBuf;
+use tokio::net::TcpStream;
 
 /// Bytes taken from the kernel at one time.
 const PORTION: usize = 64 << 10;

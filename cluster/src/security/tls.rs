@@ -17,34 +17,43 @@
 //! Called by the listener, by links and by the sessions' dialer. Never installs a process-wide provider.
 //! Bounds: a handshake takes at most [`limits::HANDSHAKE_TIME_MAX`], a connect at most what the caller says.
 
-use std::{
-    io,
-    net::SocketAddr,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use rustls::{
-    AlertDescription, ClientConfig, ServerConfig,
-    client::Resumption,
-    crypto::CryptoProvider,
-    pki_types::{CertificateDer, ServerName},
-    server::ServerSessionMemoryCache,
-    version::TLS13,
-};
-use socket2::{SockRef, TcpKeepalive};
+use rustls::AlertDescription;
+use rustls::ClientConfig;
+use rustls::ServerConfig;
+use rustls::client::Resumption;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::ServerName;
+use rustls::server::ServerSessionMemoryCache;
+use rustls::version::TLS13;
+use socket2::SockRef;
+use socket2::TcpKeepalive;
 use starling_ids::NodeId;
 use thiserror::Error;
-use tokio::{net::TcpStream, time::timeout};
-use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::TlsStream;
 
-use super::{
-    KeyId, KeyRing, Keys, Socket,
-    certificates::{ANY_NODE, Authority, local_name},
-    reach::reach,
-    trust::{Leaves, Trust},
-};
+use super::KeyId;
+use super::KeyRing;
+use super::Keys;
+use super::Socket;
+use super::certificates::ANY_NODE;
+use super::certificates::Authority;
+use super::certificates::local_name;
+use super::reach::reach;
+use super::trust::Leaves;
+use super::trust::Trust;
 use crate::wire::limits;
 
 /// An encrypted connection between two processes of the cluster.

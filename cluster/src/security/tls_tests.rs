@@ -1,9 +1,8 @@
 //! Handshakes between holders of one key, of rings that share a key, and of strangers.
 
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpListener,
-};
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 
 use super::*;
 use crate::security::ClusterKey;

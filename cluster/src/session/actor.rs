@@ -4,33 +4,45 @@
 //! question. Parent: the node's root. Bound: [`TASKS_MAX`] tasks; waiters and peers as in the table. If it dies: all
 //! sessions end, the questions under way fail as unavailable, and new ones dial again.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    io,
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
 use futures::future::BoxFuture;
-use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef};
-use ractor_cluster::{
-    NodeEventSubscription, NodeServer, NodeServerMessage, NodeSessionMessage,
-    node::{NodeConnectionMode, NodeServerSessionInformation},
-};
-use starling_ids::{Metric, NodeId};
+use ractor::Actor;
+use ractor::ActorId;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use ractor_cluster::NodeEventSubscription;
+use ractor_cluster::NodeServer;
+use ractor_cluster::NodeServerMessage;
+use ractor_cluster::NodeSessionMessage;
+use ractor_cluster::node::NodeConnectionMode;
+use ractor_cluster::node::NodeServerSessionInformation;
+use starling_ids::Metric;
+use starling_ids::NodeId;
 
-use super::{
-    SessionsHandle,
-    ask::{Question, ask, refuse},
-    envelope::{parse_session_name, session_name},
-    table::{Life, Next, Table},
-    transport::{SessionStream, Transport},
-};
-use crate::{
-    stream::{Fault, FaultKind},
-    supervise::{ChildSpec, Restart, TaskOwner, child},
-};
+use super::SessionsHandle;
+use super::ask::Question;
+use super::ask::ask;
+use super::ask::refuse;
+use super::envelope::parse_session_name;
+use super::envelope::session_name;
+use super::table::Life;
+use super::table::Next;
+use super::table::Table;
+use super::transport::SessionStream;
+use super::transport::Transport;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::ChildSpec;
+use crate::supervise::Restart;
+use crate::supervise::TaskOwner;
+use crate::supervise::child;
 
 /// Dials and questions under way at one time.
 const TASKS_MAX: usize = 8192;

@@ -5,18 +5,24 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::{ActorCell, ActorId, ActorRef, rpc::CallResult};
+use ractor::ActorCell;
+use ractor::ActorId;
+use ractor::ActorRef;
+use ractor::rpc::CallResult;
 use ractor_cluster::NodeSessionMessage;
-use tokio::{
-    sync::oneshot,
-    time::{Instant, sleep, timeout_at},
-};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tokio::time::sleep;
+use tokio::time::timeout_at;
 
-use super::{
-    envelope::{Answer, ControlMsg, Envelope, decode_answer, encode},
-    table::Life,
-};
-use crate::stream::{Fault, FaultKind};
+use super::envelope::Answer;
+use super::envelope::ControlMsg;
+use super::envelope::Envelope;
+use super::envelope::decode_answer;
+use super::envelope::encode;
+use super::table::Life;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 /// ractor reports its own timeout like a lost peer; ours comes first, so the two stay apart.
 const GRACE: Duration = Duration::from_millis(500);

@@ -4,21 +4,32 @@
 //! running answers a question is refused as overloaded, at once. If it dies: the questions under way are
 //! answered by nobody and time out at their asker; the new one is announced to all sessions by itself.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use ractor::RpcReplyPort;
 use serde_bytes::ByteBuf;
-use starling_ids::{Incarnation, Metric, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::NodeId;
 
-use super::{
-    SessionsHandle,
-    envelope::{Answer, ControlMsg, Envelope, decode, encode_answer},
-};
-use crate::{
-    stream::{Fault, FaultKind},
-    supervise::{ChildSpec, Handle, Restart, TaskOwner, child},
-};
+use super::SessionsHandle;
+use super::envelope::Answer;
+use super::envelope::ControlMsg;
+use super::envelope::Envelope;
+use super::envelope::decode;
+use super::envelope::encode_answer;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::ChildSpec;
+use crate::supervise::Handle;
+use crate::supervise::Restart;
+use crate::supervise::TaskOwner;
+use crate::supervise::child;
 
 /// Answers under way at one time.
 const ANSWERS_MAX: usize = 1024;

@@ -3,15 +3,18 @@
 //! Called by the Sessions and Control actors. Pure. MessagePack throughout: bytes that do not decode become an error
 //! reply, never a panic. Bounds: [`BODY_MAX`] for a body, both ways.
 
-use ractor::{
-    Message, RpcReplyPort,
-    message::{BoxedDowncastErr, SerializedMessage},
-};
-use serde::{Deserialize, Serialize};
+use ractor::Message;
+use ractor::RpcReplyPort;
+use ractor::message::BoxedDowncastErr;
+use ractor::message::SerializedMessage;
+use serde::Deserialize;
+use serde::Serialize;
 use serde_bytes::ByteBuf;
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use crate::stream::{Fault, FaultKind};
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 /// Longest body of a question or an answer in bytes.
 pub const BODY_MAX: usize = 256 << 10;

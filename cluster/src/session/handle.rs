@@ -3,27 +3,33 @@
 //! Called by everybody who asks another node something. A question to this node itself is answered without a session.
 //! Bounds: a deadline for each question.
 
-use std::{
-    collections::BTreeSet,
-    net::SocketAddr,
-    sync::{Arc, PoisonError, RwLock},
-    time::Duration,
-};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::PoisonError;
+use std::sync::RwLock;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::{Incarnation, NodeId};
-use tokio::{
-    sync::{oneshot, watch},
-    time::{Instant, timeout, timeout_at},
-};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use tokio::sync::oneshot;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio::time::timeout;
+use tokio::time::timeout_at;
 
-use super::{BODY_MAX, Ops, SessionStream, actor::SessionsMsg, ask::Question, table::Life};
-use crate::{
-    discovery::Snapshot,
-    stream::{Fault, FaultKind},
-    supervise::Handle,
-};
+use super::BODY_MAX;
+use super::Ops;
+use super::SessionStream;
+use super::actor::SessionsMsg;
+use super::ask::Question;
+use super::table::Life;
+use crate::discovery::Snapshot;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::Handle;
 
 /// Asks one operation of a node: node, operation, body, time allowed.
 pub type Caller =

@@ -28,9 +28,14 @@ mod tests;
 #[cfg(test)]
 mod tls_tests;
 
-pub use actor::{Dial, sessions_child};
+pub use actor::Dial;
+pub use actor::sessions_child;
 pub use control::control_child;
-pub use envelope::{BODY_MAX, hex};
-pub use handle::{Caller, SessionsHandle};
-pub use ops::{OpHandler, Ops};
-pub use transport::{Duplex, SessionStream};
+pub use envelope::BODY_MAX;
+pub use envelope::hex;
+pub use handle::Caller;
+pub use handle::SessionsHandle;
+pub use ops::OpHandler;
+pub use ops::Ops;
+pub use transport::Duplex;
+pub use transport::SessionStream;

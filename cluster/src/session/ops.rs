@@ -2,16 +2,17 @@
 //!
 //! Called by whoever serves or answers an operation. Bounds: none of its own; callers bound how many run.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, PoisonError, RwLock},
-};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::PoisonError;
+use std::sync::RwLock;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::NodeId;
 
-use crate::stream::{Fault, FaultKind};
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 /// Answers one operation: who asks, with what body.
 pub type OpHandler = Arc<dyn Fn(NodeId, Bytes) -> BoxFuture<'static, Result<Bytes, Fault>> + Send + Sync>;

@@ -3,13 +3,13 @@
 //! Called by the Sessions actor. Pure: `S` is a session, `W` somebody who waits; the time is an argument. Bounds:
 //! [`PEERS_MAX`] peers, [`WAITERS_MAX`] waiters each.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
 /// One life of a node.
 pub(super) type Life = (NodeId, Incarnation);

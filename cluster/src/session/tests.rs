@@ -1,26 +1,29 @@
 //! Sessions between two nodes of one process, over real ractor_cluster sessions on loopback pipes.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::time::Duration;
 
 use bytes::Bytes;
-use starling_ids::{Incarnation, NodeId};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    sync::watch,
-    task::JoinSet,
-};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use tokio::net::TcpListener;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use super::*;
-use crate::{
-    discovery::{NodeRecord, NodeState, NodeView, Snapshot},
-    stream::{Fault, FaultKind},
-    supervise::{ActorBook, Policy, SupervisorHandle},
-};
+use crate::discovery::NodeRecord;
+use crate::discovery::NodeState;
+use crate::discovery::NodeView;
+use crate::discovery::Snapshot;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::ActorBook;
+use crate::supervise::Policy;
+use crate::supervise::SupervisorHandle;
 
 const WAIT: Duration = Duration::from_secs(10);
 

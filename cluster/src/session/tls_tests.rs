@@ -1,28 +1,30 @@
 //! Sessions through the real TLS layer: whole nodes, one of them behind a pipe that can be frozen.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    path::Path,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream, UdpSocket},
-    sync::watch,
-    task::JoinSet,
-};
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
+use tokio::net::TcpStream;
+use tokio::net::UdpSocket;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use super::BODY_MAX;
-use crate::{
-    config::{ClusterConfig, Timings},
-    mesh::Mesh,
-    security::{Alpn, ClusterKey, Tls},
-    stream::{Fault, FaultKind},
-};
+use crate::config::ClusterConfig;
+use crate::config::Timings;
+use crate::mesh::Mesh;
+use crate::security::Alpn;
+use crate::security::ClusterKey;
+use crate::security::Tls;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 const WAIT: Duration = Duration::from_secs(30);
 

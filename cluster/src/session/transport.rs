@@ -2,8 +2,12 @@
 //!
 //! Called by the Sessions actor. Bounds: one read buffer of [`READ_BUFFER`] for each session.
 
-use ractor_cluster::{BoxRead, BoxWrite, ClusterBidiStream};
-use tokio::io::{AsyncRead, AsyncWrite, BufReader};
+use ractor_cluster::BoxRead;
+use ractor_cluster::BoxWrite;
+use ractor_cluster::ClusterBidiStream;
+use tokio::io::AsyncRead;
+use tokio::io::AsyncWrite;
+use tokio::io::BufReader;
 
 /// ractor_cluster reads each message in two calls; the buffer makes most of them cheap.
 const READ_BUFFER: usize = 64 << 10;

@@ -3,7 +3,8 @@
 //! Part of [`super::Context`]. Pure. Bounds: [`Baggage::PAIRS_MAX`] pairs and [`Baggage::BYTES_MAX`] bytes of keys and
 //! values, checked where a pair is set and again where a peer's baggage is read.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use thiserror::Error;
 
 /// Why a pair was not taken. Each message names the limit.

@@ -9,9 +9,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::{sync::TryAcquireError, time::Instant};
+use tokio::sync::TryAcquireError;
+use tokio::time::Instant;
 
-use super::{Fault, StreamError, gauges::OpenGuard, inbox::Last, lane::Lane};
+use super::Fault;
+use super::StreamError;
+use super::gauges::OpenGuard;
+use super::inbox::Last;
+use super::lane::Lane;
 
 /// Where a sender's frames go.
 pub(crate) trait Outlet: Send + Sync + std::fmt::Debug {

@@ -5,8 +5,10 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{AttemptId, RequestId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::AttemptId;
+use starling_ids::RequestId;
 
 use super::Baggage;
 use crate::wire::limits::STREAM_INACTIVITY;

@@ -1,12 +1,18 @@
 //! What a node answers to: endpoint names and their handlers.
 
-use std::{collections::HashMap, sync::Arc};
+use std::collections::HashMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::{EndpointName, NodeId};
+use starling_ids::EndpointName;
+use starling_ids::NodeId;
 
-use super::{Context, Fault, FaultKind, StreamRx, StreamTx};
+use super::Context;
+use super::Fault;
+use super::FaultKind;
+use super::StreamRx;
+use super::StreamTx;
 use crate::near;
 
 /// Answers streams of one endpoint. Called on the runtime; must not block.

@@ -3,8 +3,11 @@
 //! Called by everybody who opens or answers streams. Pure. Two layers stay apart: what the directory knew before
 //! anything was sent, and what a request met on its way ([`Layer`]).
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{Incarnation, Metric, NodeId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::NodeId;
 use thiserror::Error;
 
 /// Whose fault it is and what may be tried. Mapped to HTTP in one table of the gateway.

@@ -2,10 +2,9 @@
 //!
 //! Built with a stream, held by its halves. Gauges reach zero at rest whatever way the stream ended.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicI64, Ordering},
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering;
 
 use metrics::Gauge;
 use starling_ids::Metric;

@@ -4,15 +4,19 @@
 //! frame, one wake for as many frames as come before the reader runs. Bounds: the reader's window; a sender that
 //! sends more is told by [`Delivery::Over`]. Holds no memory while nothing lies in it.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::{Context, Poll, Waker},
-};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::task::Context;
+use std::task::Poll;
+use std::task::Waker;
 
 use bytes::Bytes;
 
-use super::{Fault, window::Window};
+use super::Fault;
+use super::window::Window;
 use crate::wire::limits;
 
 /// The last word on a direction.

@@ -2,11 +2,17 @@
 //!
 //! Held by [`super::StreamTx`] and by whoever grants credits: a link's table or a local reader. Never waits itself.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::OnceLock;
 
-use tokio::sync::{Notify, Semaphore, TryAcquireError};
+use tokio::sync::Notify;
+use tokio::sync::Semaphore;
+use tokio::sync::TryAcquireError;
 
-use super::{Context, StreamError, gauges::CreditCount, window::Window};
+use super::Context;
+use super::StreamError;
+use super::gauges::CreditCount;
+use super::window::Window;
 
 #[derive(Debug)]
 pub(crate) struct Lane {

@@ -6,20 +6,32 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{FutureExt, future::BoxFuture};
-use starling_ids::{EndpointName, NodeId};
-use tokio::{sync::oneshot, time::Instant};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use starling_ids::EndpointName;
+use starling_ids::NodeId;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 
-use super::{
-    Acceptor, Context, Endpoints, Fault, FaultKind, Incoming, Opened, StreamError, StreamRx, StreamTx,
-    channel::Outlet,
-    gauges::OpenGuard,
-    inbox::{Inbox, Last},
-    lane::Lane,
-    reader::Feedback,
-    window::Window,
-};
-use crate::{supervise::Tasks, wire::limits::FRAME_PAYLOAD_MAX};
+use super::Acceptor;
+use super::Context;
+use super::Endpoints;
+use super::Fault;
+use super::FaultKind;
+use super::Incoming;
+use super::Opened;
+use super::StreamError;
+use super::StreamRx;
+use super::StreamTx;
+use super::channel::Outlet;
+use super::gauges::OpenGuard;
+use super::inbox::Inbox;
+use super::inbox::Last;
+use super::lane::Lane;
+use super::reader::Feedback;
+use super::window::Window;
+use crate::supervise::Tasks;
+use crate::wire::limits::FRAME_PAYLOAD_MAX;
 
 /// One direction seen from its sender: straight into the reader's queue.
 #[derive(Debug)]

@@ -20,14 +20,24 @@ pub(crate) mod window;
 #[cfg(test)]
 mod tests;
 
-pub use baggage::{Baggage, BaggageError};
-pub use channel::{StreamTx, TrySendError};
+pub use baggage::Baggage;
+pub use baggage::BaggageError;
+pub use channel::StreamTx;
+pub use channel::TrySendError;
 pub use context::Context;
-pub use endpoints::{Acceptor, Endpoints, Incoming, StreamHandler};
-pub use fault::{Advice, Fault, FaultKind, Layer, StreamError};
+pub use endpoints::Acceptor;
+pub use endpoints::Endpoints;
+pub use endpoints::Incoming;
+pub use endpoints::StreamHandler;
+pub use fault::Advice;
+pub use fault::Fault;
+pub use fault::FaultKind;
+pub use fault::Layer;
+pub use fault::StreamError;
 pub use reader::StreamRx;
 
-pub use crate::wire::limits::{STREAM_WINDOW_BYTES, STREAM_WINDOW_FRAMES};
+pub use crate::wire::limits::STREAM_WINDOW_BYTES;
+pub use crate::wire::limits::STREAM_WINDOW_FRAMES;
 
 use bytes::Bytes;
 

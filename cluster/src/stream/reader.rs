@@ -3,23 +3,27 @@
 //! Called by handlers and openers; built by [`super::local`] and by links. Waits for a frame, the last word, the
 //! deadline or the inactivity limit. Bounds: this side's window ([`super::window`]) of frames lies in its queue.
 
-use std::{
-    future::poll_fn,
-    pin::Pin,
-    sync::Arc,
-    task::{self, Poll, Waker, ready},
-    time::Duration,
-};
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+use std::task::Waker;
+use std::task::ready;
+use std::task;
+use std::time::Duration;
 
 use bytes::Bytes;
 use starling_ids::Metric;
-use tokio::time::{Instant, Sleep, sleep_until};
+use tokio::time::Instant;
+use tokio::time::Sleep;
+use tokio::time::sleep_until;
 
-use super::{
-    Context, StreamError,
-    gauges::OpenGuard,
-    inbox::{Inbox, Last, Next},
-};
+use super::Context;
+use super::StreamError;
+use super::gauges::OpenGuard;
+use super::inbox::Inbox;
+use super::inbox::Last;
+use super::inbox::Next;
 use crate::wire::limits::STREAM_INACTIVITY;
 
 /// An inactivity timer that fires this late indicates that this process was suspended.

@@ -1,16 +1,20 @@
 //! Local streams: every way in which one can begin, flow and end.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::{EndpointName, NodeId, RequestId};
+use starling_ids::EndpointName;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 
-use super::{local, *};
-use crate::{
-    supervise::{TaskOwner, Tasks},
-    wire::limits::{STREAM_WINDOW_BYTES, STREAM_WINDOW_FRAMES},
-};
+use super::local;
+use super::*;
+use crate::supervise::TaskOwner;
+use crate::supervise::Tasks;
+use crate::wire::limits::STREAM_WINDOW_BYTES;
+use crate::wire::limits::STREAM_WINDOW_FRAMES;
 
 type Halves = (StreamTx, StreamRx);
 

@@ -3,15 +3,23 @@
 //! The wrapper counts messages, drops the state as soon as the actor fails (before the parent hears of it),
 //! and lets [`super::ActorBook::inject_panic`] in. Actor files stay plain [`ractor::Actor`]s.
 
-use std::{
-    panic::AssertUnwindSafe,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
-use futures::{FutureExt, future::BoxFuture};
-use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SpawnErr, SupervisionEvent};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use ractor::Actor;
+use ractor::ActorCell;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use ractor::SpawnErr;
+use ractor::SupervisionEvent;
 
-use super::{ActorState, ActorStats, Handle};
+use super::ActorState;
+use super::ActorStats;
+use super::Handle;
 
 /// When a child that ended is started again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,12 +3,13 @@
 //! [`FailureSignal`] covers tasks and [`StateLock`] covers state shared with tasks the actor does not own. Both kill the
 //! actor, which interrupts a running handler and skips `post_stop`. The supervisor then applies its restart policy.
 
-use std::{
-    ops::{Deref, DerefMut},
-    panic::AssertUnwindSafe,
-    sync::{Mutex, MutexGuard, PoisonError},
-    thread,
-};
+use std::ops::Deref;
+use std::ops::DerefMut;
+use std::panic::AssertUnwindSafe;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::thread;
 
 use futures::FutureExt;
 use ractor::ActorCell;

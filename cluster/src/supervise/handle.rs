@@ -4,14 +4,20 @@
 //! fails at once as [`Unavailable`], and the caller decides. Bounds: the mailbox behind it is unbounded, so
 //! whoever sends bounds the work before (credits, permits); [`ActorStats::mailbox_depth`] shows what waits.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use ractor::{ActorCell, ActorRef, ActorStatus, Message, RpcReplyPort};
+use ractor::ActorCell;
+use ractor::ActorRef;
+use ractor::ActorStatus;
+use ractor::Message;
+use ractor::RpcReplyPort;
 use thiserror::Error;
 
 use super::ActorStats;
-use crate::stream::{Fault, FaultKind};
+use crate::stream::Fault;
+use crate::stream::FaultKind;
 
 /// Why an actor gave no answer.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

@@ -18,10 +18,20 @@ mod tree;
 #[cfg(test)]
 mod tests;
 
-pub use book::{ActorBook, ActorRow, ActorState, ActorStats};
-pub use child::{ChildSpec, Restart, child};
-pub use failure::{FailureSignal, StateGuard, StateLock};
-pub use handle::{Handle, Unavailable};
+pub use book::ActorBook;
+pub use book::ActorRow;
+pub use book::ActorState;
+pub use book::ActorStats;
+pub use child::ChildSpec;
+pub use child::Restart;
+pub use child::child;
+pub use failure::FailureSignal;
+pub use failure::StateGuard;
+pub use failure::StateLock;
+pub use handle::Handle;
+pub use handle::Unavailable;
 pub use policy::Policy;
-pub use tasks::{TaskOwner, Tasks};
-pub use tree::{SuperviseError, SupervisorHandle};
+pub use tasks::TaskOwner;
+pub use tasks::Tasks;
+pub use tree::SuperviseError;
+pub use tree::SupervisorHandle;

@@ -2,10 +2,9 @@
 //!
 //! Called by the supervisor with the times of failures; never reads a clock.
 
-use std::{
-    collections::VecDeque,
-    time::{Duration, Instant},
-};
+use std::collections::VecDeque;
+use std::time::Duration;
+use std::time::Instant;
 
 /// How a supervisor restarts its children.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,17 +7,26 @@
 //! transient children again from their specifications. More failures than its policy allows fail it on
 //! purpose, so the trouble climbs; at the root it ends the node.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
+use std::time::Instant;
 
-use ractor::{Actor, ActorCell, ActorProcessingErr, ActorRef, SupervisionEvent};
+use ractor::Actor;
+use ractor::ActorCell;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use ractor::SupervisionEvent;
 use starling_ids::Metric;
 use tokio::task::JoinSet;
 
-use super::{
-    ActorState, ChildSpec, Restart,
-    policy::FailureLog,
-    tree::{Reply, Shared, SuperviseError, SupervisorMsg, stop},
-};
+use super::ActorState;
+use super::ChildSpec;
+use super::Restart;
+use super::policy::FailureLog;
+use super::tree::Reply;
+use super::tree::Shared;
+use super::tree::SuperviseError;
+use super::tree::SupervisorMsg;
+use super::tree::stop;
 
 /// The actor. Its arguments are what outlives it.
 pub(crate) struct Supervisor;

@@ -3,7 +3,10 @@
 //! [`TaskOwner`] lies in the actor's state; [`Tasks`] are the handles that others may start tasks through.
 //! Never detached: a task is in exactly one set. Bounds: `max` living tasks, beyond which a start is refused.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
 
 use ractor::ActorCell;
 use tokio::task::JoinSet;

@@ -3,19 +3,27 @@
 //! Called by whoever builds the actor tree; asks the actor in [`super::supervisor`]. Bounds: each question has a
 //! limit in time.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
 
-use ractor::{Actor, ActorCell, RpcReplyPort};
+use ractor::Actor;
+use ractor::ActorCell;
+use ractor::RpcReplyPort;
 use thiserror::Error;
 
-use super::{
-    ActorBook, ActorState, ChildSpec, Handle, Policy, Restart, Unavailable,
-    child::{Supervised, child},
-    supervisor::Supervisor,
-};
+use super::ActorBook;
+use super::ActorState;
+use super::ChildSpec;
+use super::Handle;
+use super::Policy;
+use super::Restart;
+use super::Unavailable;
+use super::child::Supervised;
+use super::child::child;
+use super::supervisor::Supervisor;
 
 /// Longest start of a child, and longest wait for a supervisor's answer.
 const START_MAX: Duration = Duration::from_secs(60);

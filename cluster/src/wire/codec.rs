@@ -5,11 +5,17 @@
 //! Bounds: a frame over [`limits::FRAME_MAX`] or a header over [`limits::FRAME_HEADER_MAX`] is an error before
 //! anything is allocated for it. Payloads above [`limits::COPY_BELOW`] are slices of the read buffer.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use serde::{Serialize, de::DeserializeOwned};
+use bytes::Buf;
+use bytes::BufMut;
+use bytes::Bytes;
+use bytes::BytesMut;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use thiserror::Error;
 
-use super::{Frame, frame::StreamId, limits};
+use super::Frame;
+use super::frame::StreamId;
+use super::limits;
 
 /// Why bytes are not a frame. The link they came from is beyond repair.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

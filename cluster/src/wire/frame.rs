@@ -1,11 +1,15 @@
 //! The frames of a link, and what two ends agree on in their hellos. Pure.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use starling_ids::{EndpointName, Incarnation, NodeId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
 use super::limits;
-use crate::stream::{Context, Fault};
+use crate::stream::Context;
+use crate::stream::Fault;
 
 /// The protocol versions this software speaks, lowest and highest.
 pub const PROTOCOL: (u16, u16) = (3, 3);

@@ -3,7 +3,8 @@
 //! A failing run prints its seed; `STARLING_FUZZ_SEED` runs that one alone.
 //! Shell: only in tests, which draw their seeds and look at the clock.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
 /// Numbers that follow from a seed (splitmix64).
 pub(crate) struct Random(u64);

@@ -3,21 +3,25 @@
 //! Many clients send the whole body before they read the response, and would see a connection reset instead of the
 //! refusal if the server stopped reading.
 
-use std::{
-    pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use hyper::{
-    HeaderMap,
-    body::{Body, Frame, Incoming, SizeHint},
-    header::EXPECT,
-};
-use tokio::time::{Instant, timeout_at};
+use hyper::HeaderMap;
+use hyper::body::Body;
+use hyper::body::Frame;
+use hyper::body::Incoming;
+use hyper::body::SizeHint;
+use hyper::header::EXPECT;
+use tokio::time::Instant;
+use tokio::time::timeout_at;
 
 use crate::Limits;
 

@@ -7,21 +7,28 @@
 //! Eviction takes the least recently used unauthenticated connection. The newest ones, as many as the headroom, are
 //! spared because their requests may still be in transit; then the tenant with the most idle connections loses one.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::OnceLock;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use tokio::{
-    sync::{Notify, OwnedSemaphorePermit, Semaphore},
-    time::Instant,
-};
+use tokio::sync::Notify;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
 
-use crate::quota::{Quota, QuotaError, Reservation, Resource, Tenant};
+use crate::quota::Quota;
+use crate::quota::QuotaError;
+use crate::quota::Reservation;
+use crate::quota::Resource;
+use crate::quota::Tenant;
 
 /// Pending HTTP/2 responses to requests without a permit, not counting one per connection.
 const UNADMITTED_STREAMS_MAX: usize = 1024;

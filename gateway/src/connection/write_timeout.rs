@@ -5,23 +5,25 @@
 //! That future is the connection for HTTP/1 and a single stream for HTTP/2, so a stalled stream does not affect others
 //! that a proxy multiplexes on the same connection.
 
-use std::{
-    pin::{Pin, pin},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
-    task::{Context, Poll, ready},
-    time::Duration,
-};
+use std::pin::Pin;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::task::Context;
+use std::task::Poll;
+use std::task::ready;
+use std::time::Duration;
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
+use bytes::Bytes;
 use futures::task::AtomicWaker;
-use hyper::{
-    Version,
-    body::{Body, Frame, SizeHint},
-    rt::Executor,
-};
+use hyper::Version;
+use hyper::body::Body;
+use hyper::body::Frame;
+use hyper::body::SizeHint;
+use hyper::rt::Executor;
 use hyper_util::rt::TokioExecutor;
 
 use super::OpenRequest;

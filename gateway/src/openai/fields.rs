@@ -1,12 +1,13 @@
 //! Reads a JSON object field by field. Each reader takes its field out; what is left at the end was not
 //! understood, and is refused by name. `null` is the same as absent.
 
-use serde_json::{Map, Value};
+use serde_json::Map;
+use serde_json::Value;
 
-use crate::openai::{
-    parse::{JsonNode, ParsedBody, ValueBudget},
-    validate::ValidateError,
-};
+use crate::openai::parse::JsonNode;
+use crate::openai::parse::ParsedBody;
+use crate::openai::parse::ValueBudget;
+use crate::openai::validate::ValidateError;
 
 /// The fields of one object that have not been read yet.
 #[derive(Debug)]

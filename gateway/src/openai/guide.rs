@@ -5,16 +5,14 @@
 //! schema; the worker's library does.
 
 use serde_json::Value;
-use starling_actors::{
-    engine::Guide,
-    generate::{GUIDE, GenerateError},
-};
+use starling_actors::engine::Guide;
+use starling_actors::generate::GUIDE;
+use starling_actors::generate::GenerateError;
 
-use crate::openai::{
-    fields::{Fields, wrong},
-    parse::ValueBudget,
-    validate::ValidateError,
-};
+use crate::openai::fields::Fields;
+use crate::openai::fields::wrong;
+use crate::openai::parse::ValueBudget;
+use crate::openai::validate::ValidateError;
 
 /// Longest name of a schema, in letters.
 const NAME_MAX: usize = 64;

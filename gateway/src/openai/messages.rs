@@ -1,12 +1,13 @@
 //! The turns of a conversation: checked, and put into the form that chat templates read.
 
-use serde_json::{Map, Value};
+use serde_json::Map;
+use serde_json::Value;
 
-use crate::openai::{
-    fields::{Fields, wrong},
-    parse::ValueBudget,
-    validate::{NAME_BYTES_MAX, ValidateError},
-};
+use crate::openai::fields::Fields;
+use crate::openai::fields::wrong;
+use crate::openai::parse::ValueBudget;
+use crate::openai::validate::NAME_BYTES_MAX;
+use crate::openai::validate::ValidateError;
 
 const ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
 

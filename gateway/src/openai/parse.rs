@@ -4,10 +4,17 @@
 //! Parsing stops when a request's [`ValueBudget`] runs out. Token ids in `prompt`, the only legitimately long arrays,
 //! are stored in four bytes each and are not counted.
 
-use std::{cell::Cell, fmt};
+use std::cell::Cell;
+use std::fmt;
 
-use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
-use serde_json::{Map, Value};
+use serde::de::DeserializeSeed;
+use serde::de::Deserializer;
+use serde::de::Error;
+use serde::de::MapAccess;
+use serde::de::SeqAccess;
+use serde::de::Visitor;
+use serde_json::Map;
+use serde_json::Value;
 use starling_ids::TokenId;
 
 use crate::openai::validate::ValidateError;

@@ -1,22 +1,34 @@
 //! The two completion requests, read into types. Every field is used, or refused by its name.
 
 use serde_json::Value;
-use starling_actors::engine::{Drawing, Guide};
+use starling_actors::engine::Drawing;
+use starling_actors::engine::Guide;
 use starling_ids::TokenId;
 
 use crate::RequestLimits;
-use crate::caller::{PRIORITY_MAX, PRIORITY_MIN};
-use crate::openai::{
-    fields::{Fields, integer_of, number_of, wrong},
-    guide::{self, Asked},
-    messages::{self, short_string},
-    parse::{JsonNode, ValueBudget, heap_bytes},
-    tools::{self, Tools},
-    validate::{
-        CHOICES_MAX, LOGIT_BIAS_MAX, STOP_BYTES_MAX, STOP_TOKENS_MAX, STOPS_MAX, TOP_LOGPROBS_MAX, UNSUPPORTED,
-        ValidateError,
-    },
-};
+use crate::caller::PRIORITY_MAX;
+use crate::caller::PRIORITY_MIN;
+use crate::openai::fields::Fields;
+use crate::openai::fields::integer_of;
+use crate::openai::fields::number_of;
+use crate::openai::fields::wrong;
+use crate::openai::guide::Asked;
+use crate::openai::guide;
+use crate::openai::messages::short_string;
+use crate::openai::messages;
+use crate::openai::parse::JsonNode;
+use crate::openai::parse::ValueBudget;
+use crate::openai::parse::heap_bytes;
+use crate::openai::tools::Tools;
+use crate::openai::tools;
+use crate::openai::validate::CHOICES_MAX;
+use crate::openai::validate::LOGIT_BIAS_MAX;
+use crate::openai::validate::STOP_BYTES_MAX;
+use crate::openai::validate::STOP_TOKENS_MAX;
+use crate::openai::validate::STOPS_MAX;
+use crate::openai::validate::TOP_LOGPROBS_MAX;
+use crate::openai::validate::UNSUPPORTED;
+use crate::openai::validate::ValidateError;
 
 /// Most tokens a budget may ask for; a model's context is smaller.
 const BUDGET_MAX: i64 = 100_000_000;

@@ -4,14 +4,21 @@
 
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
-use starling_actors::engine::{SampledToken, TokenLogprob};
-use starling_ids::{RequestId, TokenId};
+use bytes::Bytes;
+use bytes::BytesMut;
+use starling_actors::engine::SampledToken;
+use starling_actors::engine::TokenLogprob;
+use starling_ids::RequestId;
+use starling_ids::TokenId;
 
-use crate::{
-    openai::json,
-    text::{Answer, Decoding, Finish, Piece, TokenEntry, Transcript, Usage},
-};
+use crate::openai::json;
+use crate::text::Answer;
+use crate::text::Decoding;
+use crate::text::Finish;
+use crate::text::Piece;
+use crate::text::TokenEntry;
+use crate::text::Transcript;
+use crate::text::Usage;
 
 /// Which of the two shapes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use serde_json::{Map, Value, json};
+use serde_json::Map;
+use serde_json::Value;
+use serde_json::json;
 
-use crate::{
-    openai::{
-        fields::{Fields, wrong},
-        messages::short_string,
-        parse::heap_bytes,
-        validate::ValidateError,
-    },
-    text::tools::Tool,
-};
+use crate::openai::fields::Fields;
+use crate::openai::fields::wrong;
+use crate::openai::messages::short_string;
+use crate::openai::parse::heap_bytes;
+use crate::openai::validate::ValidateError;
+use crate::text::tools::Tool;
 
 /// What a request says about tools.
 #[derive(Debug, Clone, PartialEq)]

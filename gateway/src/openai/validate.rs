@@ -1,9 +1,11 @@
 //! What a request may say, what a field's fault is called, and the limits, once.
 
-use starling_actors::{
-    engine::{ModelCard, ModelVersion, SamplingParams, StopParams},
-    generate::{GenerateError, GenerateSpec},
-};
+use starling_actors::engine::ModelCard;
+use starling_actors::engine::ModelVersion;
+use starling_actors::engine::SamplingParams;
+use starling_actors::engine::StopParams;
+use starling_actors::generate::GenerateError;
+use starling_actors::generate::GenerateSpec;
 use starling_ids::TokenId;
 use thiserror::Error;
 

@@ -3,20 +3,21 @@
 //! A bundle is fetched and parsed once, however many requests wait for it; a failure is not kept. Models
 //! that nobody serves any more are forgotten by [`PromptModels::retain`].
 
-use std::{
-    collections::{HashMap, HashSet},
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::collections::HashMap;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 use starling_actors::engine::ModelCard;
 use tokio::sync::OnceCell;
 
-use crate::{
-    backend::Backend,
-    error::Fault,
-    pool::TokenizerPool,
-    prompt::{PromptError, PromptModel, template::TemplateLimits},
-};
+use crate::backend::Backend;
+use crate::error::Fault;
+use crate::pool::TokenizerPool;
+use crate::prompt::PromptError;
+use crate::prompt::PromptModel;
+use crate::prompt::template::TemplateLimits;
 
 type Slot = Arc<OnceCell<Arc<PromptModel>>>;
 

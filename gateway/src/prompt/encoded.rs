@@ -6,11 +6,10 @@
 //! Bounds: texts of [`TEXT_BYTES`]; two generations of [`GENERATION_BYTES`] each, and the older one goes when the younger
 //! is full. A text that is asked for again is young again.
 
-use std::{
-    collections::HashMap,
-    ops::RangeInclusive,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::HashMap;
+use std::ops::RangeInclusive;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 use foldhash::quality::RandomState;
 use starling_ids::TokenId;

@@ -5,7 +5,8 @@
 
 use serde_json::Value as Json;
 
-use crate::text::tools::{Tool, ToolFormat};
+use crate::text::tools::Tool;
+use crate::text::tools::ToolFormat;
 
 /// The grammar, in Lark's notation, and the format in which the answer is then to be read. `thinking`: the prompt has opened
 /// `<think>`, so thoughts come first.

@@ -6,16 +6,15 @@
 //! no call or result of a conversation is ever dropped. Servers that render such a template as it is leave the tools out
 //! without a word, and the model never hears of them.
 
-use serde_json::{Value as Json, json};
+use serde_json::Value as Json;
+use serde_json::json;
 
-use crate::{
-    prompt::{
-        Conversation,
-        spell::{json_text, spell, spelt_in},
-        template::ChatTemplate,
-    },
-    text::tools::ToolFormat,
-};
+use crate::prompt::Conversation;
+use crate::prompt::spell::json_text;
+use crate::prompt::spell::spell;
+use crate::prompt::spell::spelt_in;
+use crate::prompt::template::ChatTemplate;
+use crate::text::tools::ToolFormat;
 
 /// The habits of one template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,7 +16,8 @@ use starling_ids::TokenId;
 use thiserror::Error;
 
 pub(crate) use cache::PromptModels;
-pub use model::{EncodeOptions, PromptModel};
+pub use model::EncodeOptions;
+pub use model::PromptModel;
 
 /// What a chat template is given: validated, in the form that Hugging Face's templates read.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -1,22 +1,27 @@
 //! One model's tokenizer, template and tables: text to token ids.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::OnceLock;
 
-use starling_actors::engine::{Drawing, TokenizerBundle};
+use starling_actors::engine::Drawing;
+use starling_actors::engine::TokenizerBundle;
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-use crate::{
-    prompt::{
-        ChatPrompt, Conversation, PromptError,
-        encoded::Encoded,
-        habits::Habits,
-        special::{Disguise, Segment, Specials},
-        template::{ChatTemplate, TemplateLimits},
-        words::WordEncoder,
-    },
-    text::{Decoding, reasoning::ReasoningFormat, tools::ToolFormat},
-};
+use crate::prompt::ChatPrompt;
+use crate::prompt::Conversation;
+use crate::prompt::PromptError;
+use crate::prompt::encoded::Encoded;
+use crate::prompt::habits::Habits;
+use crate::prompt::special::Disguise;
+use crate::prompt::special::Segment;
+use crate::prompt::special::Specials;
+use crate::prompt::template::ChatTemplate;
+use crate::prompt::template::TemplateLimits;
+use crate::prompt::words::WordEncoder;
+use crate::text::Decoding;
+use crate::text::reasoning::ReasoningFormat;
+use crate::text::tools::ToolFormat;
 
 /// Bytes tokenized at a time by the length check.
 const CHUNK_BYTES: usize = 8 << 10;

@@ -2,7 +2,8 @@
 //!
 //! `json.dumps` with its spaces after `,` and `:`, `repr` for what a template prints whole, and `strftime`.
 
-use minijinja::{Value, value::ValueKind};
+use minijinja::Value;
+use minijinja::value::ValueKind;
 
 /// The switches of Hugging Face's `tojson`.
 #[derive(Debug, Clone, Default)]

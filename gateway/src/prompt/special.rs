@@ -5,9 +5,11 @@
 //! template's own: the text is cut at them, the disguises are taken off, and what lies between is encoded
 //! with control tokens switched off. Role borders, and so block hashes, cannot be forged.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use aho_corasick::{AhoCorasick, MatchKind};
+use aho_corasick::AhoCorasick;
+use aho_corasick::MatchKind;
 use serde_json::Value as Json;
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;

@@ -1,15 +1,17 @@
 //! Writes tool calls as a model would: for templates that have no words for them, and to learn which words one has.
 
-use minijinja::{Value, value::Serde};
+use minijinja::Value;
+use minijinja::value::Serde;
 use serde_json::Value as Json;
 
-use crate::{
-    prompt::python::{JsonStyle, json_dumps},
-    text::{
-        Piece, Transcript,
-        tools::{Tool, ToolFormat, ToolRules, ToolText},
-    },
-};
+use crate::prompt::python::JsonStyle;
+use crate::prompt::python::json_dumps;
+use crate::text::Piece;
+use crate::text::Transcript;
+use crate::text::tools::Tool;
+use crate::text::tools::ToolFormat;
+use crate::text::tools::ToolRules;
+use crate::text::tools::ToolText;
 
 /// JSON with the spaces that Python, and so most models, write.
 #[must_use]

@@ -3,25 +3,28 @@
 //! Jinja with `trim_blocks` and `lstrip_blocks`, Python's string methods, `raise_exception`, `strftime_now` and
 //! a `tojson` that writes like `json.dumps`. A template cannot reach anything but its arguments.
 
-use std::{
-    io,
-    sync::atomic::{AtomicBool, Ordering},
-};
+use std::io;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
 
-use minijinja::{
-    Environment, Error, ErrorKind, State, Value, context,
-    syntax::SyntaxConfig,
-    value::{Kwargs, Serde},
-};
+use minijinja::Environment;
+use minijinja::Error;
+use minijinja::ErrorKind;
+use minijinja::State;
+use minijinja::Value;
+use minijinja::context;
+use minijinja::syntax::SyntaxConfig;
+use minijinja::value::Kwargs;
+use minijinja::value::Serde;
 use serde_json::json;
 
-use crate::{
-    Limits,
-    prompt::{
-        Conversation, PromptError,
-        python::{JsonStyle, json_dumps, strftime, text_of},
-    },
-};
+use crate::Limits;
+use crate::prompt::Conversation;
+use crate::prompt::PromptError;
+use crate::prompt::python::JsonStyle;
+use crate::prompt::python::json_dumps;
+use crate::prompt::python::strftime;
+use crate::prompt::python::text_of;
 
 /// The name of the one template in its environment.
 const NAME: &str = "chat";

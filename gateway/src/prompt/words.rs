@@ -9,19 +9,22 @@
 
 mod family;
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, PoisonError},
-};
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 use fancy_regex::Regex;
 use foldhash::quality::RandomState;
 use serde_json::Value as Json;
 use starling_ids::TokenId;
-use tokenizers::{Model as _, ModelWrapper, Tokenizer};
+use tokenizers::Model as _;
+use tokenizers::ModelWrapper;
+use tokenizers::Tokenizer;
 
-use crate::{prompt::PromptError, text::table::char_of};
-use family::{BYTE_LEVEL, Family};
+use crate::prompt::PromptError;
+use crate::text::table::char_of;
+use family::BYTE_LEVEL;
+use family::Family;
 
 /// Words kept; a cache that is full starts anew.
 const WORDS_MAX: usize = 1 << 15;
@@ -255,10 +258,9 @@ mod tests {
     use proptest::prelude::*;
     use serde_json::json;
 
-    use super::{
-        family::{LLAMA3, QWEN2},
-        *,
-    };
+    use super::family::LLAMA3;
+    use super::family::QWEN2;
+    use super::*;
 
     /// A byte-level tokenizer with some merges of its own and these steps before it.
     fn tokenizer(normalizer: Json, steps: &[Json]) -> Tokenizer {

@@ -1,23 +1,29 @@
 //! What is asked of the cluster, and what is answered: REQ and ERR faults.
 
 use axum::body::Body;
-use hyper::{Request, header::RETRY_AFTER};
-use serde_json::{Value, json};
-use starling_actors::{
-    engine::FinishReason,
-    generate::{GenerateError, GenerateFrame},
-};
+use hyper::Request;
+use hyper::header::RETRY_AFTER;
+use serde_json::Value;
+use serde_json::json;
+use starling_actors::engine::FinishReason;
+use starling_actors::generate::GenerateError;
+use starling_actors::generate::GenerateFrame;
 use starling_ids::ModelId;
 
 use super::client::Local;
-use crate::{
-    ApiKey, Caller, GatewayConfig, Who,
-    fixtures::{
-        IM_END, IM_START, byte,
-        cluster::{Accept, Cluster, Frames, Plan, card},
-        frame,
-    },
-};
+use crate::ApiKey;
+use crate::Caller;
+use crate::GatewayConfig;
+use crate::Who;
+use crate::fixtures::IM_END;
+use crate::fixtures::IM_START;
+use crate::fixtures::byte;
+use crate::fixtures::cluster::Accept;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Frames;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::cluster::card;
+use crate::fixtures::frame;
 
 fn hello() -> std::sync::Arc<Cluster> {
     Cluster::new(|_| Plan::text("Hello", FinishReason::Stop))

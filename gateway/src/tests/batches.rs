@@ -1,12 +1,17 @@
 //! Requests with several prompts or choices on a cluster without spare capacity.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 
 use serde_json::json;
-use starling_actors::{engine::FinishReason, generate::GenerateError};
+use starling_actors::engine::FinishReason;
+use starling_actors::generate::GenerateError;
 
 use super::client::Local;
-use crate::fixtures::cluster::{Accept, Cluster, Frames, Plan};
+use crate::fixtures::cluster::Accept;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Frames;
+use crate::fixtures::cluster::Plan;
 
 fn overloaded() -> Plan {
     Plan { accept: Accept::Refuse(GenerateError::Overloaded { retry_after_ms: 1 }), frames: Frames::List(Vec::new()) }

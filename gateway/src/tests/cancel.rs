@@ -2,19 +2,22 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 use starling_actors::engine::FinishReason;
 use tokio::net::TcpStream;
 
-use super::client::{Local, Remote, read_until};
-use crate::{
-    GatewayConfig, Limits,
-    fixtures::{
-        byte,
-        cluster::{Accept, Cluster, Frames, Plan},
-        frame,
-    },
-};
+use super::client::Local;
+use super::client::Remote;
+use super::client::read_until;
+use crate::GatewayConfig;
+use crate::Limits;
+use crate::fixtures::byte;
+use crate::fixtures::cluster::Accept;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Frames;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::frame;
 
 /// Leaves after `needle` was read (at once when it is empty) and expects the work to end.
 async fn leaves(plan: fn() -> Plan, fields: Value, needle: &str) {

@@ -1,20 +1,29 @@
 //! A client: in process for what is said, over a socket for how it is sent and for leaving early.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::net::SocketAddr;
+use std::sync::Arc;
 
-use axum::{Router, body::Body};
+use axum::Router;
+use axum::body::Body;
 use http_body_util::BodyExt as _;
-use hyper::{HeaderMap, Request, StatusCode};
-use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    sync::oneshot,
-    task::JoinSet,
-};
+use hyper::HeaderMap;
+use hyper::Request;
+use hyper::StatusCode;
+use serde_json::Value;
+use serde_json::json;
+use tokio::io::AsyncReadExt as _;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
-use crate::{DrainReport, Gateway, GatewayConfig, context::App, fixtures::cluster::Cluster, server};
+use crate::DrainReport;
+use crate::Gateway;
+use crate::GatewayConfig;
+use crate::context::App;
+use crate::fixtures::cluster::Cluster;
+use crate::server;
 
 /// A reply, read to its end.
 pub(super) struct Reply {

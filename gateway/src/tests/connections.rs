@@ -4,17 +4,20 @@ use std::time::Duration;
 
 use serde_json::json;
 use starling_actors::engine::FinishReason;
-use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
-use super::client::{Remote, chat_body, read_to_end, read_until};
-use crate::{
-    GatewayConfig, Limits,
-    fixtures::{
-        byte,
-        cluster::{Cluster, Plan},
-        frame,
-    },
-};
+use super::client::Remote;
+use super::client::chat_body;
+use super::client::read_to_end;
+use super::client::read_until;
+use crate::GatewayConfig;
+use crate::Limits;
+use crate::fixtures::byte;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::frame;
 
 const PATIENCE: Duration = Duration::from_secs(10);
 const SHORT: Duration = Duration::from_millis(100);

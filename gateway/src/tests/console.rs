@@ -4,10 +4,12 @@ use axum::body::Body;
 use hyper::Request;
 
 use super::client::Local;
-use crate::{
-    ApiKey, Caller, GatewayConfig, Scope,
-    fixtures::cluster::{Cluster, Plan},
-};
+use crate::ApiKey;
+use crate::Caller;
+use crate::GatewayConfig;
+use crate::Scope;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Plan;
 
 #[tokio::test]
 async fn the_page_is_whole_and_may_load_nothing_from_elsewhere() {

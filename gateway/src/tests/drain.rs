@@ -4,15 +4,18 @@ use serde_json::json;
 use starling_actors::engine::FinishReason;
 use tokio::sync::mpsc;
 
-use super::client::{Remote, read_to_end, read_until};
-use crate::{
-    DrainReport, GatewayConfig,
-    fixtures::{
-        IM_END, byte,
-        cluster::{Accept, Cluster, Frames, Plan},
-        frame,
-    },
-};
+use super::client::Remote;
+use super::client::read_to_end;
+use super::client::read_until;
+use crate::DrainReport;
+use crate::GatewayConfig;
+use crate::fixtures::IM_END;
+use crate::fixtures::byte;
+use crate::fixtures::cluster::Accept;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Frames;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::frame;
 
 #[tokio::test]
 async fn lif_02_requests_that_are_here_finish_and_new_ones_are_sent_away() {

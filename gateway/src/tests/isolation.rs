@@ -1,30 +1,41 @@
 //! The cost of a client is bounded, and one tenant cannot exhaust the gateway for another.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::{FutureExt as _, StreamExt as _, stream};
+use futures::FutureExt as _;
+use futures::StreamExt as _;
+use futures::stream;
 use http_body_util::BodyExt as _;
-use hyper::{Request, client::conn::http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::Request;
+use hyper::client::conn::http2;
+use hyper_util::rt::TokioExecutor;
+use hyper_util::rt::TokioIo;
 use serde_json::json;
 use starling_actors::engine::FinishReason;
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpSocket, TcpStream},
-    task::JoinSet,
-};
+use tokio::io::AsyncReadExt as _;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpSocket;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
-use super::client::{Local, Remote, chat_body, read_to_end, read_until};
-use crate::{
-    ApiKey, Caller, GatewayConfig, Limits, RequestLimits,
-    fixtures::{
-        byte,
-        cluster::{Cluster, Plan, card},
-        frame,
-    },
-};
+use super::client::Local;
+use super::client::Remote;
+use super::client::chat_body;
+use super::client::read_to_end;
+use super::client::read_until;
+use crate::ApiKey;
+use crate::Caller;
+use crate::GatewayConfig;
+use crate::Limits;
+use crate::RequestLimits;
+use crate::fixtures::byte;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::cluster::card;
+use crate::fixtures::frame;
 
 const SHORT: Duration = Duration::from_millis(100);
 const NOISY: &str = "noisy-tenant";

@@ -7,11 +7,15 @@ use hyper::Request;
 use serde_json::json;
 use starling_actors::engine::FinishReason;
 
-use super::client::{Local, Remote, chat_body, read_until};
-use crate::{
-    GatewayConfig, Limits,
-    fixtures::cluster::{Cluster, Plan, card},
-};
+use super::client::Local;
+use super::client::Remote;
+use super::client::chat_body;
+use super::client::read_until;
+use crate::GatewayConfig;
+use crate::Limits;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::cluster::card;
 
 /// A request of exactly `size` bytes.
 fn sized(size: usize) -> String {

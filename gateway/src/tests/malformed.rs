@@ -3,8 +3,10 @@
 use serde_json::json;
 use starling_actors::engine::FinishReason;
 
-use super::client::{Local, chat_body};
-use crate::fixtures::cluster::{Cluster, Plan};
+use super::client::Local;
+use super::client::chat_body;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Plan;
 
 #[tokio::test]
 async fn every_malformed_request_is_refused_by_the_fields_name() {

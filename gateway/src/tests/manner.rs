@@ -1,24 +1,31 @@
 //! Sessions, wishes about the worker, and the scopes that they need.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use hyper::Request;
 use serde_json::json;
-use starling_actors::{
-    engine::FinishReason,
-    route::{
-        receipt::{Judged, Outcome, Receipt},
-        wishes::Wishes,
-    },
-};
-use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
+use starling_actors::engine::FinishReason;
+use starling_actors::route::receipt::Judged;
+use starling_actors::route::receipt::Outcome;
+use starling_actors::route::receipt::Receipt;
+use starling_actors::route::wishes::Wishes;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
 
-use super::client::{Local, Reply, chat_body};
-use crate::{
-    ApiKey, Call, Caller, GatewayConfig, Scope,
-    fixtures::cluster::{Cluster, Plan},
-};
+use super::client::Local;
+use super::client::Reply;
+use super::client::chat_body;
+use crate::ApiKey;
+use crate::Call;
+use crate::Caller;
+use crate::GatewayConfig;
+use crate::Scope;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Plan;
 
 fn hello() -> Arc<Cluster> {
     Cluster::new(|_| Plan::text("hello", FinishReason::Stop))

@@ -1,22 +1,33 @@
 //! What is counted: MET faults.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex},
-};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::Mutex;
 
-use metrics::{Counter, CounterFn, Gauge, GaugeFn, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use metrics::Counter;
+use metrics::CounterFn;
+use metrics::Gauge;
+use metrics::GaugeFn;
+use metrics::Histogram;
+use metrics::Key;
+use metrics::KeyName;
+use metrics::Metadata;
+use metrics::Recorder;
+use metrics::SharedString;
+use metrics::Unit;
 use serde_json::json;
 use starling_actors::engine::FinishReason;
 use starling_ids::Metric;
 use tokio::sync::mpsc;
 
 use super::client::Local;
-use crate::fixtures::{
-    IM_END, byte,
-    cluster::{Accept, Cluster, Frames, Plan},
-    frame,
-};
+use crate::fixtures::IM_END;
+use crate::fixtures::byte;
+use crate::fixtures::cluster::Accept;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Frames;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::frame;
 
 /// Keeps counters and gauges by their whole key.
 #[derive(Default)]

@@ -2,21 +2,23 @@
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
-use starling_actors::{
-    engine::{FinishReason, SampledToken, TokenLogprob},
-    generate::GenerateFrame,
-};
+use serde_json::Value;
+use serde_json::json;
+use starling_actors::engine::FinishReason;
+use starling_actors::engine::SampledToken;
+use starling_actors::engine::TokenLogprob;
+use starling_actors::generate::GenerateFrame;
 
-use super::client::{Local, Remote, read_to_end};
-use crate::{
-    GatewayConfig, Limits,
-    fixtures::{
-        IM_END, byte,
-        cluster::{Cluster, Plan},
-        frame,
-    },
-};
+use super::client::Local;
+use super::client::Remote;
+use super::client::read_to_end;
+use crate::GatewayConfig;
+use crate::Limits;
+use crate::fixtures::IM_END;
+use crate::fixtures::byte;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::frame;
 
 fn saying(frames: Vec<GenerateFrame>) -> Arc<Cluster> {
     Cluster::new(move |_| Plan::frames(frames.clone()))

@@ -1,17 +1,15 @@
 //! The total timeout and the stream idle timeout.
 
 use serde_json::json;
-use starling_actors::{engine::FinishReason, generate::NO_DEADLINE};
+use starling_actors::engine::FinishReason;
+use starling_actors::generate::NO_DEADLINE;
 
 use super::client::Local;
-use crate::{
-    GatewayConfig,
-    fixtures::{
-        byte,
-        cluster::{Cluster, Plan},
-        frame,
-    },
-};
+use crate::GatewayConfig;
+use crate::fixtures::byte;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::frame;
 
 #[tokio::test]
 async fn requests_have_no_total_timeout_by_default() {

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
-use starling_actors::engine::{FinishReason, Guide};
+use serde_json::Value;
+use serde_json::json;
+use starling_actors::engine::FinishReason;
+use starling_actors::engine::Guide;
 
-use super::client::{Local, Reply};
-use crate::{
-    GatewayConfig, ParserChoice,
-    fixtures::{
-        IM_END, byte,
-        cluster::{Cluster, Plan},
-        frame,
-    },
-};
+use super::client::Local;
+use super::client::Reply;
+use crate::GatewayConfig;
+use crate::ParserChoice;
+use crate::fixtures::IM_END;
+use crate::fixtures::byte;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::frame;
 
 fn saying(text: &'static str, finish: FinishReason) -> Arc<Cluster> {
     Cluster::new(move |_| Plan::text(text, finish))

@@ -1,13 +1,16 @@
 //! Several versions of one model behind the same name.
 
 use serde_json::json;
-use starling_actors::{
-    engine::{FinishReason, ModelVersion},
-    generate::GenerateError,
-};
+use starling_actors::engine::FinishReason;
+use starling_actors::engine::ModelVersion;
+use starling_actors::generate::GenerateError;
 
 use super::client::Local;
-use crate::fixtures::cluster::{Accept, Cluster, Frames, Plan, card};
+use crate::fixtures::cluster::Accept;
+use crate::fixtures::cluster::Cluster;
+use crate::fixtures::cluster::Frames;
+use crate::fixtures::cluster::Plan;
+use crate::fixtures::cluster::card;
 
 const SHORT: u32 = 100;
 const LONG: u32 = 1_000;

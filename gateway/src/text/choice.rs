@@ -1,11 +1,17 @@
 //! One answer: its tokens in, its text, log-probabilities and end out.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::collections::VecDeque;
+use std::sync::Arc;
 
-use starling_actors::engine::{FinishReason, SampledToken};
+use starling_actors::engine::FinishReason;
+use starling_actors::engine::SampledToken;
 use starling_ids::TokenId;
 
-use crate::text::{Decoding, Detokenizer, MessageRules, message::Message, stop::StopMatcher};
+use crate::text::Decoding;
+use crate::text::Detokenizer;
+use crate::text::MessageRules;
+use crate::text::message::Message;
+use crate::text::stop::StopMatcher;
 
 /// What all answers of one request share.
 #[derive(Debug)]

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-use crate::text::table::{Decoding, TokenTable};
+use crate::text::table::Decoding;
+use crate::text::table::TokenTable;
 
 /// Most tokens a window holds back while their text ends in U+FFFD; a character never needs more.
 const WINDOW_TOKENS_MAX: usize = 16;

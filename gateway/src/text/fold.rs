@@ -4,10 +4,15 @@
 
 use std::sync::Arc;
 
-use starling_actors::{engine::FinishReason, generate::GenerateFrame};
+use starling_actors::engine::FinishReason;
+use starling_actors::generate::GenerateFrame;
 use thiserror::Error;
 
-use crate::text::{ChoiceText, Finish, Piece, TextRules, TokenEntry};
+use crate::text::ChoiceText;
+use crate::text::Finish;
+use crate::text::Piece;
+use crate::text::TextRules;
+use crate::text::TokenEntry;
 
 /// A frame that is not part of a good answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]

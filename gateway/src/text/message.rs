@@ -2,11 +2,12 @@
 //!
 //! Behind the stop search, so that a stop text ends an answer wherever it stands. Without rules, all is text.
 
-use crate::text::{
-    Finish, Piece,
-    reasoning::{ReasoningRules, Thoughts},
-    tools::{ToolRules, ToolText},
-};
+use crate::text::Finish;
+use crate::text::Piece;
+use crate::text::reasoning::ReasoningRules;
+use crate::text::reasoning::Thoughts;
+use crate::text::tools::ToolRules;
+use crate::text::tools::ToolText;
 
 /// How the text of a request's answers is read.
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -4,11 +4,15 @@
 //! opening mark. White space around the marks belongs to neither side, as in the templates that write thoughts back
 //! into a prompt.
 
-use std::{collections::VecDeque, str::FromStr};
+use std::collections::VecDeque;
+use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use crate::text::{Piece, UnknownParser, marks::Marks};
+use crate::text::Piece;
+use crate::text::UnknownParser;
+use crate::text::marks::Marks;
 
 /// A way to mark thoughts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -254,7 +258,9 @@ mod tests {
 
     #[test]
     fn thoughts_are_what_stands_between_the_marks() {
-        use ReasoningFormat::{DeepseekR1, Mistral, Qwen3};
+        use ReasoningFormat::DeepseekR1;
+        use ReasoningFormat::Mistral;
+        use ReasoningFormat::Qwen3;
         let marked = "<think>\nhm <b>\n</think>\n\nYes. </think>";
         let cases = [
             (Qwen3, "", marked, ("hm <b>", "Yes. </think>", 23)),

@@ -3,23 +3,28 @@
 //! The GPU itself reports it (`cuLaunchHostFunc`), so nothing polls and no thread waits. Bounds: the caller's deadline. A
 //! GPU that failed reports nothing; [`Fence::wait`] and every poll ask it too, and the fault is the outcome.
 
-use std::{
-    any::Any,
-    ffi::c_void,
-    future::Future,
-    pin::Pin,
-    sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll},
-    time::{Duration, Instant},
-};
+use std::any::Any;
+use std::ffi::c_void;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::Condvar;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Duration;
+use std::time::Instant;
 
-use cudarc::driver::{CudaStream, sys};
+use cudarc::driver::CudaStream;
+use cudarc::driver::sys;
 use futures::task::AtomicWaker;
 
-use crate::error::{CudaError, Doing};
+use crate::error::CudaError;
+use crate::error::Doing;
 
 /// Between two questions to the GPU while a thread waits.
 const ASK_EVERY: Duration = Duration::from_millis(50);

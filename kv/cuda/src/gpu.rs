@@ -2,18 +2,18 @@
 //!
 //! Owns the context and the loaded kernels. Called first of all; every other type holds a handle of it.
 
-use std::{fmt, sync::Arc};
+use std::fmt;
+use std::sync::Arc;
 
-use cudarc::driver::{
-    CudaContext, CudaFunction,
-    result::{self, DriverError},
-    sys,
-};
+use cudarc::driver::CudaContext;
+use cudarc::driver::CudaFunction;
+use cudarc::driver::result::DriverError;
+use cudarc::driver::result;
+use cudarc::driver::sys;
 
-use crate::{
-    error::{CudaError, Doing},
-    kernels,
-};
+use crate::error::CudaError;
+use crate::error::Doing;
+use crate::kernels;
 
 /// Thread blocks that keep one multiprocessor's memory pipes busy.
 const BLOCKS_EACH: u32 = 8;

@@ -2,7 +2,10 @@
 //!
 //! The compiled text is for compute capability 8.0 and later; the driver translates it for the GPU that is there.
 
-use cudarc::nvrtc::{CompileOptions, Ptx, compile_ptx_with_opts, sys};
+use cudarc::nvrtc::CompileOptions;
+use cudarc::nvrtc::Ptx;
+use cudarc::nvrtc::compile_ptx_with_opts;
+use cudarc::nvrtc::sys;
 
 use starling_kv::transport::page_sum;
 

@@ -3,15 +3,18 @@
 //! Allocated with `cuMemAlloc`, in one piece, because memory of the driver's pools cannot be shared between processes.
 //! Freed when the last handle and the last use by a kernel are gone.
 
-use std::{any::Any, fmt, str::FromStr, sync::Arc};
+use std::any::Any;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
 
-use cudarc::driver::{result, sys};
+use cudarc::driver::result;
+use cudarc::driver::sys;
 
-use crate::{
-    error::{CudaError, Doing},
-    gpu::Gpu,
-    pages::Place,
-};
+use crate::error::CudaError;
+use crate::error::Doing;
+use crate::gpu::Gpu;
+use crate::pages::Place;
 
 /// What kernels may read and write.
 pub(crate) trait Memory {

@@ -3,16 +3,19 @@
 //! Closed when the last handle and the last use by a kernel are gone. Its owner must keep it allocated until then: the
 //! lease of the transfer ticket says how long.
 
-use std::{any::Any, sync::Arc};
+use std::any::Any;
+use std::sync::Arc;
 
-use cudarc::driver::{DriverError, sys};
+use cudarc::driver::DriverError;
+use cudarc::driver::sys;
 
-use crate::{
-    error::{CudaError, Doing},
-    gpu::Gpu,
-    memory::{Memory, ShareTicket, machine},
-    pages::Place,
-};
+use crate::error::CudaError;
+use crate::error::Doing;
+use crate::gpu::Gpu;
+use crate::memory::Memory;
+use crate::memory::ShareTicket;
+use crate::memory::machine;
+use crate::pages::Place;
 
 /// A handle of a peer's memory; clones share it.
 #[derive(Debug, Clone)]

@@ -4,7 +4,10 @@
 
 use starling_kv::pool::BlockSlot;
 
-use crate::{error::CudaError, gpu::Gpu, memory::DeviceMemory, pages::Span};
+use crate::error::CudaError;
+use crate::gpu::Gpu;
+use crate::memory::DeviceMemory;
+use crate::pages::Span;
 
 /// Blocks of one size in one memory. Block `n` lies at `n * block_bytes`, all its layers together, so that moving a block
 /// between tiers is one page.

@@ -3,22 +3,23 @@
 //! Owns a shared region, pinned for the GPU for as long as a handle, a lease or a kernel uses it. What is leased to whom
 //! is decided by [`Pieces`], which is pure. Bounds: the region; a lease that does not fit now is refused at once.
 
-use std::{
-    any::Any,
-    collections::BTreeMap,
-    ffi::c_void,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::ffi::c_void;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
 
-use cudarc::driver::{DriverError, sys};
+use cudarc::driver::DriverError;
+use cudarc::driver::sys;
 use starling_kv::transport::Region;
 
-use crate::{
-    error::{CudaError, Doing},
-    gpu::Gpu,
-    memory::Memory,
-    pages::Place,
-};
+use crate::error::CudaError;
+use crate::error::Doing;
+use crate::gpu::Gpu;
+use crate::memory::Memory;
+use crate::pages::Place;
 
 /// Leases begin and end at multiples of this many bytes, so that no two touch one page of the operating system.
 const LEASE_ALIGN: usize = 4096;

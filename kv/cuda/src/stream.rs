@@ -3,26 +3,36 @@
 //! Called by workers and by `bench/gpu`. Work of one stream runs in order; two streams run side by side. Bounds: the page
 //! lists of all work on its way fit `LIST_BYTES` of pinned memory; work that does not fit is refused at once.
 
-use std::{
-    fmt,
-    future::Future,
-    pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Duration;
 
-use cudarc::driver::{CudaStream, LaunchConfig, PushKernelArg, sys};
+use cudarc::driver::CudaStream;
+use cudarc::driver::LaunchConfig;
+use cudarc::driver::PushKernelArg;
+use cudarc::driver::sys;
 
-use crate::{
-    error::{CudaError, Doing},
-    fence::{Fence, Work},
-    gpu::Gpu,
-    memory::{DeviceMemory, Memory},
-    pages::{self, GPU_PAGES_MAX, KernelPage, Span},
-    peer::PeerMemory,
-    staging::{Lease, Staging},
-};
+use crate::error::CudaError;
+use crate::error::Doing;
+use crate::fence::Fence;
+use crate::fence::Work;
+use crate::gpu::Gpu;
+use crate::memory::DeviceMemory;
+use crate::memory::Memory;
+use crate::pages::GPU_PAGES_MAX;
+use crate::pages::KernelPage;
+use crate::pages::Span;
+use crate::pages;
+use crate::peer::PeerMemory;
+use crate::staging::Lease;
+use crate::staging::Staging;
 
 /// Pinned memory for lists and sums: four calls of the largest size on their way.
 const LIST_BYTES: usize = 4 * GPU_PAGES_MAX * (size_of::<KernelPage>() + size_of::<u64>());

@@ -1,7 +1,9 @@
 //! The kernels without a GPU: their source runs on the host, a thread after the other, and the compiled text is that of
 //! this source.
 
-use std::{fmt::Write as _, fs, process::Command};
+use std::fmt::Write as _;
+use std::fs;
+use std::process::Command;
 
 use twox_hash::XxHash3_64;
 

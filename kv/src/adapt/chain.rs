@@ -1,12 +1,12 @@
 //! How far a sequence has come in our blocks, and the events that say so.
 
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 
-use crate::{
-    events::KvEvent,
-    hash::{HashSeed, block_hash},
-    index::Tier,
-};
+use crate::events::KvEvent;
+use crate::hash::HashSeed;
+use crate::hash::block_hash;
+use crate::index::Tier;
 
 /// What a block's hash goes on from.
 #[derive(Debug, Clone, Copy)]

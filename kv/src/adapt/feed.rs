@@ -7,7 +7,9 @@
 
 use std::collections::BTreeMap;
 
-use super::{Adapter, BlockTokensDiffer, EngineEvent};
+use super::Adapter;
+use super::BlockTokensDiffer;
+use super::EngineEvent;
 use crate::events::KvEvent;
 
 /// Messages held while an earlier one is missing; with more the gap is given up.

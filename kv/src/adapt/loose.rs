@@ -2,10 +2,11 @@
 
 use std::fmt;
 
-use serde::{
-    Deserialize, Deserializer,
-    de::{MapAccess, SeqAccess, Visitor},
-};
+use serde::Deserialize;
+use serde::Deserializer;
+use serde::de::MapAccess;
+use serde::de::SeqAccess;
+use serde::de::Visitor;
 
 /// Texts, lists and maps with text keys as they are; anything else is [`Loose::Other`].
 #[derive(Debug, Clone, Default, PartialEq)]

@@ -15,24 +15,34 @@ mod words;
 
 use std::collections::HashMap;
 
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 
-use self::{
-    chain::{Before, Chain, Place, grow},
-    words::{is_named, salt, tier},
-};
-pub use self::{
-    feed::{Arrival, Feed, HELD_MESSAGES_MAX, Step},
-    wire::{
-        BLOCK_TOKENS_MAX, EngineBatch, EngineEvent, EngineHash, PAYLOAD_MAX, RemovedBlocks, StoredBlocks, Unnameable,
-        WireError, decode,
-    },
-};
-use crate::{
-    events::KvEvent,
-    hash::{HashKeyed, HashSeed},
-    index::Tier,
-};
+use self::chain::Before;
+use self::chain::Chain;
+use self::chain::Place;
+use self::chain::grow;
+pub use self::feed::Arrival;
+pub use self::feed::Feed;
+pub use self::feed::HELD_MESSAGES_MAX;
+pub use self::feed::Step;
+pub use self::wire::BLOCK_TOKENS_MAX;
+pub use self::wire::EngineBatch;
+pub use self::wire::EngineEvent;
+pub use self::wire::EngineHash;
+pub use self::wire::PAYLOAD_MAX;
+pub use self::wire::RemovedBlocks;
+pub use self::wire::StoredBlocks;
+pub use self::wire::Unnameable;
+pub use self::wire::WireError;
+pub use self::wire::decode;
+use self::words::is_named;
+use self::words::salt;
+use self::words::tier;
+use crate::events::KvEvent;
+use crate::hash::HashKeyed;
+use crate::hash::HashSeed;
+use crate::index::Tier;
 
 /// Tiers in [`Tier::ALL`].
 const TIERS: usize = Tier::ALL.len();

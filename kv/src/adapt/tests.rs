@@ -1,9 +1,11 @@
 //! A real engine's messages, made-up ones in every form, and an oracle that knows all contents.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+use std::collections::HashMap;
 
 use proptest::prelude::*;
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 
 use super::*;
 use crate::hash::block_hashes;

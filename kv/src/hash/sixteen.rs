@@ -6,7 +6,11 @@
 
 use starling_ids::TokenId;
 
-use super::xxh3::{AVALANCHE, PRIME_1, PRIME_2, PRIME_4, SECRET};
+use super::xxh3::AVALANCHE;
+use super::xxh3::PRIME_1;
+use super::xxh3::PRIME_2;
+use super::xxh3::PRIME_4;
+use super::xxh3::SECRET;
 
 const LEN: u64 = 80;
 

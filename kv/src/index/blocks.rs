@@ -6,11 +6,16 @@
 
 use starling_ids::BlockHash;
 
-use super::{
-    page::{PAGE, Page, Pages, Place, ones, split},
-    prefetch::prefetch,
-    table::{Hashes, Print, Table},
-};
+use super::page::PAGE;
+use super::page::Page;
+use super::page::Pages;
+use super::page::Place;
+use super::page::ones;
+use super::page::split;
+use super::prefetch::prefetch;
+use super::table::Hashes;
+use super::table::Print;
+use super::table::Table;
 
 /// Blocks that are worked on together, a microsecond or less; the table entries of the next ones are on their way to the cache
 /// meanwhile: about as many as a processor waits for. A reader that waits gets in when these are done.

@@ -2,10 +2,13 @@
 //!
 //! Called by the index around each shard. Never: held over more than one quantum of an event.
 
-use std::sync::{
-    PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, TryLockError,
-    atomic::{AtomicU32, Ordering},
-};
+use std::sync::PoisonError;
+use std::sync::RwLock;
+use std::sync::RwLockReadGuard;
+use std::sync::RwLockWriteGuard;
+use std::sync::TryLockError;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
 
 /// Tries before a reader sleeps: some 30 µs, several sections long. To be woken takes longer than that.
 const SPINS: usize = 2_000;

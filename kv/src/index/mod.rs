@@ -26,22 +26,33 @@ mod tests;
 mod upkeep;
 mod walk;
 
-use std::sync::{
-    OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
-    atomic::{AtomicUsize, Ordering},
-};
+use std::sync::OnceLock;
+use std::sync::PoisonError;
+use std::sync::RwLock;
+use std::sync::RwLockReadGuard;
+use std::sync::RwLockWriteGuard;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 
-use starling_ids::{BlockHash, Incarnation, WorkerId};
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 use thiserror::Error;
 
-use crate::{
-    events::KvEvent,
-    hash::{BucketDigests, SetDigest},
-};
+use crate::events::KvEvent;
+use crate::hash::BucketDigests;
+use crate::hash::SetDigest;
 use lock::ShortLock;
-pub use place::{Cache, Holder, Match, Overlap, Tier};
+pub use place::Cache;
+pub use place::Holder;
+pub use place::Match;
+pub use place::Overlap;
+pub use place::Tier;
 use registry::Registry;
-use shard::{LANES, Retired, Shard, Target};
+use shard::LANES;
+use shard::Retired;
+use shard::Shard;
+use shard::Target;
 pub use sync::Bucket;
 use table::Print;
 

@@ -4,11 +4,13 @@
 //! the time; a page is given back when its last block has gone. A set of holders is one word: a shard has 64 lanes.
 //! Bounds: 26 bytes a block in a full page; 16 more where a lower tier is in use.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
 
 use starling_ids::BlockHash;
 
-use super::{place::Tier, prefetch::prefetch};
+use super::place::Tier;
+use super::prefetch::prefetch;
 
 /// Blocks in a page.
 pub(super) const PAGE: usize = 64;

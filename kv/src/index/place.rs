@@ -2,8 +2,10 @@
 //!
 //! Called by whoever asks or feeds the index.
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{Incarnation, WorkerId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 
 /// Where a worker keeps a block. An earlier one is faster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -4,9 +4,12 @@
 
 use std::collections::HashMap;
 
-use starling_ids::{Incarnation, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 
-use super::{IndexError, place::Holder, shard::LANES};
+use super::IndexError;
+use super::place::Holder;
+use super::shard::LANES;
 
 /// Whose a lane is.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,12 +6,18 @@
 
 use starling_ids::BlockHash;
 
-use super::{
-    blocks::{Blocks, Prints, QUANTUM, prints},
-    page::{PAGE, Place, SEGMENT, ones, split},
-    place::Tier,
-    table::{Print, Table},
-};
+use super::blocks::Blocks;
+use super::blocks::Prints;
+use super::blocks::QUANTUM;
+use super::blocks::prints;
+use super::page::PAGE;
+use super::page::Place;
+use super::page::SEGMENT;
+use super::page::ones;
+use super::page::split;
+use super::place::Tier;
+use super::table::Print;
+use super::table::Table;
 use crate::hash::BucketDigests;
 
 /// Blocks written in one section at most, when nobody waits for its end.

@@ -2,15 +2,34 @@
 //!
 //! Called by the index. Locks are taken in one order: the registry, then a shard; none is held from one quantum to the next.
 
-use std::{collections::HashSet, sync::atomic::Ordering};
+use std::collections::HashSet;
+use std::sync::atomic::Ordering;
 
-use starling_ids::{BlockHash, Incarnation, WorkerId};
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::WorkerId;
 
-use super::{
-    Applied, Cache, Holder, IndexError, LANES, LANES_GIVEN, PrefixIndex, Retired, SHARDS_MAX, Shard, ShortLock, Target,
-    Tier, UPKEEP, at, page::Page, registry::Registry, shard::Written, upkeep::Wants,
-};
-use crate::hash::{BucketDigests, HashKeyed};
+use super::Applied;
+use super::Cache;
+use super::Holder;
+use super::IndexError;
+use super::LANES;
+use super::LANES_GIVEN;
+use super::PrefixIndex;
+use super::Retired;
+use super::SHARDS_MAX;
+use super::Shard;
+use super::ShortLock;
+use super::Target;
+use super::Tier;
+use super::UPKEEP;
+use super::at;
+use super::page::Page;
+use super::registry::Registry;
+use super::shard::Written;
+use super::upkeep::Wants;
+use crate::hash::BucketDigests;
+use crate::hash::HashKeyed;
 
 /// What one bucket of a cache holds by its worker's word.
 #[derive(Debug, Clone, Copy)]

@@ -170,7 +170,10 @@ impl Bucket {
 fn same_bytes(bytes: &[u8; 16], one: u8) -> u32 {
     #[cfg(target_arch = "x86_64")]
     {
-        use std::arch::x86_64::{_mm_cmpeq_epi8, _mm_movemask_epi8, _mm_set_epi64x, _mm_set1_epi8};
+        use std::arch::x86_64::_mm_cmpeq_epi8;
+        use std::arch::x86_64::_mm_movemask_epi8;
+        use std::arch::x86_64::_mm_set_epi64x;
+        use std::arch::x86_64::_mm_set1_epi8;
         let all = u128::from_le_bytes(*bytes);
         let (high, low) = ((all >> 64) as i64, all as i64);
         // SAFETY: these instructions are part of every x86-64 processor, and they read no memory.

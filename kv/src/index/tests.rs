@@ -1,15 +1,16 @@
 //! The index against a naive one, and the faults it must not have.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use starling_ids::NodeId;
 
 use super::*;
-use crate::{
-    events::{EventBatch, EventCursor},
-    hash::{HashSeed, block_hashes},
-};
+use crate::events::EventBatch;
+use crate::events::EventCursor;
+use crate::hash::HashSeed;
+use crate::hash::block_hashes;
 
 fn worker(index: u16) -> WorkerId {
     WorkerId { node: NodeId::new("w").expect("name"), index }
@@ -448,7 +449,8 @@ fn churn_stays_exact_and_gives_memory_back() {
 /// Readers beside writers see, for each worker, a depth that it had at some moment: chains here only ever have whole quarters.
 #[test]
 fn readers_beside_writers_see_only_what_was() {
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::atomic::AtomicBool;
+    use std::sync::atomic::Ordering;
     let index = PrefixIndex::new(IndexLimits { memberships_max: 1_000_000, shards: 2 });
     (0..8).for_each(|w| index.add_worker(worker(w), LIFE).expect("added"));
     // Short enough for one section of writing, so that an event is seen whole or not at all.

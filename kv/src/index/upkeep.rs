@@ -4,12 +4,12 @@
 //! Called by the shard. Bounds: a call's work is in proportion to the blocks of the change it goes with; at rest, pages
 //! are at least 60 % full, but for the last few.
 
-use super::{
-    page::{PAGE, ones},
-    place::Tier,
-    shard::Shard,
-    table::{Print, Table},
-};
+use super::page::PAGE;
+use super::page::ones;
+use super::place::Tier;
+use super::shard::Shard;
+use super::table::Print;
+use super::table::Table;
 
 /// Below this many blocks in use, a page may be emptied into the open one.
 const NEARLY_EMPTY: usize = PAGE * 6 / 10;

@@ -5,13 +5,16 @@
 
 use starling_ids::BlockHash;
 
-use super::{
-    blocks::Ahead,
-    page::{PAGE, Page, SEGMENT, ones, split},
-    place::Tier,
-    shard::{LANES, Shard},
-    table::Print,
-};
+use super::blocks::Ahead;
+use super::page::PAGE;
+use super::page::Page;
+use super::page::SEGMENT;
+use super::page::ones;
+use super::page::split;
+use super::place::Tier;
+use super::shard::LANES;
+use super::shard::Shard;
+use super::table::Print;
 
 /// A lane's share of a chain, in blocks; see [`super::Overlap`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -3,7 +3,10 @@
 //! Called where blocks cross an engine's border and the verdict was [`Verdict::Convertible`]. Never: changes a number;
 //! the same bytes lie elsewhere. Bounds: touches what both pieces have and nothing else of the target.
 
-use super::{KvLayout, KvOrder, LayoutError, Mismatch};
+use super::KvLayout;
+use super::KvOrder;
+use super::LayoutError;
+use super::Mismatch;
 
 /// Whether blocks of one layout can be used under another.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,9 +7,12 @@ mod convert;
 
 use std::fmt;
 
-pub use convert::{Piece, Verdict, convert};
+pub use convert::Piece;
+pub use convert::Verdict;
+pub use convert::convert;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 

@@ -2,9 +2,12 @@
 //!
 //! Called through the pool when an engine imports a block.
 
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 
-use super::{BlockKey, BlockPool, BlockSlot};
+use super::BlockKey;
+use super::BlockPool;
+use super::BlockSlot;
 
 impl BlockPool {
     /// Makes a block known that a sequence elsewhere computed. The slot to write it to, or `None` when it is here already.

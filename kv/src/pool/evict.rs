@@ -2,10 +2,17 @@
 //!
 //! Called by the pool alone. Never: evicts a block that is read or that known blocks follow.
 
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 
-use super::{Block, BlockPool, BlockSlot, BlockState, state::BlockCounts, state::Change};
-use crate::{events::KvEvent, hash::SetDigest};
+use super::Block;
+use super::BlockPool;
+use super::BlockSlot;
+use super::BlockState;
+use super::state::BlockCounts;
+use super::state::Change;
+use crate::events::KvEvent;
+use crate::hash::SetDigest;
 
 /// Turns of the whole pool by which readers can delay a block's end.
 const TURNS_MAX: u32 = 3;

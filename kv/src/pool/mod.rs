@@ -16,27 +16,32 @@ mod returns;
 mod state;
 /// What threads meet at, by one name each: a test puts others in their place.
 mod sync {
-    pub(super) use std::sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    };
+    pub(super) use std::sync::Mutex;
+    pub(super) use std::sync::MutexGuard;
+    pub(super) use std::sync::PoisonError;
+    pub(super) use std::sync::atomic::AtomicBool;
+    pub(super) use std::sync::atomic::Ordering;
 }
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+use std::collections::HashMap;
 
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 
-pub use adopt::{Adopted, Refused};
+pub use adopt::Adopted;
+pub use adopt::Refused;
 pub use evict::Evicted;
 pub use returns::ReturnBin;
-pub use state::{BlockCounts, BlockSlot, BlockState};
+pub use state::BlockCounts;
+pub use state::BlockSlot;
+pub use state::BlockState;
 
-use crate::{
-    events::KvEvent,
-    hash::{HashKeyed, SetDigest},
-};
+use crate::events::KvEvent;
+use crate::hash::HashKeyed;
+use crate::hash::SetDigest;
 use state::Change;
 
 /// What a full block is: its hash, the block before it, its tokens.

@@ -4,10 +4,12 @@
 //! Never: waits for more than a push of somebody else, loses a block, or gives one back twice. Bounds: at most as many blocks
 //! as were lent or reserved. Its lock and flag come from [`super::sync`], so that a test can run every interleaving of them.
 
-use super::{
-    BlockSlot,
-    sync::{AtomicBool, Mutex, MutexGuard, Ordering, PoisonError},
-};
+use super::BlockSlot;
+use super::sync::AtomicBool;
+use super::sync::Mutex;
+use super::sync::MutexGuard;
+use super::sync::Ordering;
+use super::sync::PoisonError;
 
 /// See the module.
 #[derive(Debug)]

@@ -3,7 +3,8 @@
 //! Called by the pool for every change; nothing else writes a state.
 //! Never: keeps a state of its own.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
 /// Index of a block in a KV memory, below the pool's size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

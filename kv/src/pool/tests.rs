@@ -3,7 +3,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::hash::{HashSeed, block_hashes};
+use crate::hash::HashSeed;
+use crate::hash::block_hashes;
 
 const BLOCK: usize = 4;
 

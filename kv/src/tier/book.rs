@@ -3,22 +3,33 @@
 //! Called by the store under its lock. Never: touches a file. Bounds: see each shelf; [`LEAVING_BYTES`] on their way to
 //! disk, in memory meanwhile; reads are as many as the callers have blocks to put them.
 
-use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
 
 use starling_ids::BlockHash;
 
-use super::{
-    Arrival, Ticket, TierBlock, TierInventory, TierLoad, TierShape, TierStats,
-    forecast::{Forecast, Need, Worth},
-    record::Line,
-    shelf::{Place, Shelf, Stored, Taken},
-    sketch::Sketch,
-};
-use crate::{events::KvEvent, hash::HashKeyed, index::Tier};
+use super::Arrival;
+use super::Ticket;
+use super::TierBlock;
+use super::TierInventory;
+use super::TierLoad;
+use super::TierShape;
+use super::TierStats;
+use super::forecast::Forecast;
+use super::forecast::Need;
+use super::forecast::Worth;
+use super::record::Line;
+use super::shelf::Place;
+use super::shelf::Shelf;
+use super::shelf::Stored;
+use super::shelf::Taken;
+use super::sketch::Sketch;
+use crate::events::KvEvent;
+use crate::hash::HashKeyed;
+use crate::index::Tier;
 
 /// Bytes of blocks that wait to be written to disk; at least 8 blocks. What comes beyond them is lost to the cache.
 pub const LEAVING_BYTES: usize = 64 << 20;

@@ -6,24 +6,33 @@
 //! A crash at any moment loses lines or blocks at the end and nothing else: a place whose bytes are of another block
 //! than its line says fails its checksum.
 
-use std::{
-    fmt,
-    fs::{self, File, OpenOptions},
-    io::{self, Write},
-    os::unix::fs::{FileExt, OpenOptionsExt},
-    path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::fmt;
+use std::fs::File;
+use std::fs::OpenOptions;
+use std::fs;
+use std::io::Write;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
 use starling_ids::BlockHash;
 use thiserror::Error;
 
-use super::{
-    TierShape,
-    page::{PAGE, PageBuffer},
-    record::{LINE, Line, first_line, place_bytes, replay, settle},
-    shelf::Stored,
-};
+use super::TierShape;
+use super::page::PAGE;
+use super::page::PageBuffer;
+use super::record::LINE;
+use super::record::Line;
+use super::record::first_line;
+use super::record::place_bytes;
+use super::record::replay;
+use super::record::settle;
+use super::shelf::Stored;
 
 /// Lines beyond twice the needed ones before the index is written anew.
 const SLACK_LINES: usize = 4_096;

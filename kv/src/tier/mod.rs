@@ -21,19 +21,26 @@ mod store;
 #[cfg(test)]
 mod tests;
 
-use std::{path::PathBuf, sync::Arc};
+use std::path::PathBuf;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{BlockHash, TokenId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 
 pub use book::LEAVING_BYTES;
-pub use disk::{BlockFile, DiskError};
+pub use disk::BlockFile;
+pub use disk::DiskError;
 pub use forecast::Worth;
-pub use page::{PAGE, PageBuffer};
-pub use reader::{Reading, TierReader};
+pub use page::PAGE;
+pub use page::PageBuffer;
+pub use reader::Reading;
+pub use reader::TierReader;
 pub use store::Tiers;
 
-use crate::{hash::HashSeed, index::Tier};
+use crate::hash::HashSeed;
+use crate::index::Tier;
 
 /// What the blocks of a store are; two stores of different shapes share nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,7 +2,8 @@
 //!
 //! Called by the disk and by whoever holds a block's bytes.
 
-use std::{fmt, ops::Deref};
+use std::fmt;
+use std::ops::Deref;
 
 /// Alignment of addresses, lengths and offsets of a read past the page cache: enough for every disk in use.
 pub const PAGE: usize = 4_096;

@@ -4,21 +4,19 @@
 //! Never: takes an arrival of the engine's, keeps more than [`AHEAD`] blocks that nobody has asked for yet, waits beyond the time it
 //! was given. If the tiers end, or a block is gone, unreadable or not the one that was stored, nothing more comes.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        mpsc::{Receiver, channel},
-    },
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::Receiver;
+use std::sync::mpsc::channel;
+use std::time::Duration;
 
 use starling_ids::BlockHash;
 
-use super::{
-    Arrival, Ticket, TierBlock,
-    store::{GUESTS, Shared},
-};
+use super::Arrival;
+use super::Ticket;
+use super::TierBlock;
+use super::store::GUESTS;
+use super::store::Shared;
 use crate::index::Tier;
 
 /// Blocks that are read ahead of the one that is waited for.

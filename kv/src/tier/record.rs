@@ -5,14 +5,16 @@
 
 use std::collections::HashMap;
 
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 use twox_hash::XxHash3_64;
 
-use super::{
-    TierBlock, TierShape,
-    page::{PAGE, PageBuffer},
-    shelf::{Place, Stored},
-};
+use super::TierBlock;
+use super::TierShape;
+use super::page::PAGE;
+use super::page::PageBuffer;
+use super::shelf::Place;
+use super::shelf::Stored;
 use crate::hash::HashKeyed;
 
 /// Bytes of one line of the index, its first one included.

@@ -6,7 +6,8 @@
 //! A place is free, being written, stored or, when its block was removed under a reader, doomed until the last reader
 //! is done. Their sum is what was ever handed out: that is the conservation law, see [`Shelf::check`].
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+use std::collections::HashMap;
 
 use starling_ids::BlockHash;
 

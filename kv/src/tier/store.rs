@@ -6,29 +6,42 @@
 //! Bounds: [`READERS`] reads and one write at a time.
 //! If a thread dies: its block never arrives, the request's deadline passes and it computes.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
-        mpsc::{Receiver, Sender, channel},
-    },
-    thread,
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Condvar;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::mpsc::Receiver;
+use std::sync::mpsc::Sender;
+use std::sync::mpsc::channel;
+use std::thread;
+use std::time::Duration;
+use std::time::Instant;
 
 use starling_ids::BlockHash;
 
-use super::{
-    Arrival, DiskError, Ticket, TierBlock, TierInventory, TierOptions, TierShape, TierStats,
-    book::{Book, ReadFault, WriteJob},
-    disk::Disk,
-    forecast::Worth,
-    page::PageBuffer,
-    reader::TierReader,
-    record::{Line, read_block, write_block},
-    shelf::Shelf,
-};
-use crate::{events::KvEvent, index::Tier};
+use super::Arrival;
+use super::DiskError;
+use super::Ticket;
+use super::TierBlock;
+use super::TierInventory;
+use super::TierOptions;
+use super::TierShape;
+use super::TierStats;
+use super::book::Book;
+use super::book::ReadFault;
+use super::book::WriteJob;
+use super::disk::Disk;
+use super::forecast::Worth;
+use super::page::PageBuffer;
+use super::reader::TierReader;
+use super::record::Line;
+use super::record::read_block;
+use super::record::write_block;
+use super::shelf::Shelf;
+use crate::events::KvEvent;
+use crate::index::Tier;
 
 /// Reads at a time. One alone leaves a disk idle between two of them.
 const READERS: usize = 4;

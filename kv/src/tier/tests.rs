@@ -1,15 +1,17 @@
 //! The tiers on real files and on files with faults.
 
-use std::{
-    collections::HashMap,
-    fs, io,
-    path::Path,
-    sync::{Condvar, Mutex},
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::fs;
+use std::io;
+use std::path::Path;
+use std::sync::Condvar;
+use std::sync::Mutex;
+use std::time::Duration;
+use std::time::Instant;
 
 use super::*;
-use crate::{events::KvEvent, hash::block_hash};
+use crate::events::KvEvent;
+use crate::hash::block_hash;
 
 mod reader;
 

@@ -3,17 +3,21 @@
 //! Called by the transfer agent; read by every transport. Pure: it touches no memory of a region.
 //! Bounds: `PAGES_MAX` pages of at most `PAGE_BYTES_MAX` each.
 
-use std::{any::Any, borrow::Cow, fmt, ops::Range, time::Duration};
+use std::any::Any;
+use std::borrow::Cow;
+use std::fmt;
+use std::ops::Range;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use twox_hash::XxHash3_64;
 
-use super::{
-    error::TransferError,
-    grant::GrantToken,
-    range_lock::RangeSet,
-    region::{Region, page_range},
-};
+use super::error::TransferError;
+use super::grant::GrantToken;
+use super::range_lock::RangeSet;
+use super::region::Region;
+use super::region::page_range;
 
 /// Pages of one batch at most.
 pub const PAGES_MAX: usize = 65_536;

@@ -3,18 +3,22 @@
 //! Called by the fabric when it meets a peer. Never: measures TCP where memory can be shared, because sockets copy the same
 //! bytes twice. Bounds: [`PROBE_LIMIT`] for each transport.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use super::{
-    Fabric,
-    batch::{Batch, Direction, Page},
-    descriptor::{Descriptor, TransportKind},
-    error::TransferError,
-    host::{Host, PROBE, PROBE_BYTES},
-    region::Region,
-    session::Session,
-    ucx::UcxConfig,
-};
+use super::Fabric;
+use super::batch::Batch;
+use super::batch::Direction;
+use super::batch::Page;
+use super::descriptor::Descriptor;
+use super::descriptor::TransportKind;
+use super::error::TransferError;
+use super::host::Host;
+use super::host::PROBE;
+use super::host::PROBE_BYTES;
+use super::region::Region;
+use super::session::Session;
+use super::ucx::UcxConfig;
 
 /// The longest that a probe of one transport takes.
 pub const PROBE_LIMIT: Duration = Duration::from_millis(500);
@@ -128,7 +132,10 @@ mod tests {
 
     #[test]
     fn ucx_starts_by_itself_only_where_other_machines_can_be_peers() {
-        use TransportKind::{Mem, Shm, Tcp, Ucx};
+        use TransportKind::Mem;
+        use TransportKind::Shm;
+        use TransportKind::Tcp;
+        use TransportKind::Ucx;
         assert_eq!(Ways::default().kinds(true), [Mem, Shm, Tcp]);
         assert_eq!(Ways::default().kinds(false), [Mem, Shm, Ucx, Tcp]);
         assert_eq!(Ways { only: Some(Ucx), ..Ways::default() }.kinds(true), [Mem, Ucx]);

@@ -3,11 +3,14 @@
 //! Called at a link's handshake: it travels over the authenticated link and nowhere else, because its door token opens
 //! data connections and its UCX keys open memory. Pure. Bounds: about a kilobyte.
 
-use std::{fmt, net::SocketAddr};
+use std::fmt;
+use std::net::SocketAddr;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use super::{batch::RegionId, grant::GrantToken};
+use super::batch::RegionId;
+use super::grant::GrantToken;
 
 /// Version of the data plane's wire; sides of different versions refuse each other.
 pub const VERSION: u16 = 2;

@@ -2,7 +2,8 @@
 //!
 //! Called by all transports. Never: carries bytes of a block or a token.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use thiserror::Error;
 
 /// Why the serving side did not do what was asked.

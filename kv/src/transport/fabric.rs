@@ -2,29 +2,33 @@
 //!
 //! Owned by the transfer agent; calls everything here. If it is dropped, its threads end and its peers see `PeerGone`.
 
-use std::{
-    fs,
-    net::{IpAddr, SocketAddr, TcpListener},
-    sync::Arc,
-};
+use std::fs;
+use std::net::IpAddr;
+use std::net::SocketAddr;
+use std::net::TcpListener;
+use std::sync::Arc;
 
-use super::{
-    Transport,
-    batch::RegionId,
-    choice,
-    descriptor::{Descriptor, HostId, TransportKind, VERSION},
-    error::{Refusal, TransferError},
-    grant::{GrantToken, Grants},
-    host::Host,
-    mem::Mem,
-    region::Region,
-    serve,
-    session::Session,
-    shm::Shm,
-    sockets,
-    tcp::Tcp,
-    ucx::{Ucx, UcxConfig},
-};
+use super::Transport;
+use super::batch::RegionId;
+use super::choice;
+use super::descriptor::Descriptor;
+use super::descriptor::HostId;
+use super::descriptor::TransportKind;
+use super::descriptor::VERSION;
+use super::error::Refusal;
+use super::error::TransferError;
+use super::grant::GrantToken;
+use super::grant::Grants;
+use super::host::Host;
+use super::mem::Mem;
+use super::region::Region;
+use super::serve;
+use super::session::Session;
+use super::shm::Shm;
+use super::sockets;
+use super::tcp::Tcp;
+use super::ucx::Ucx;
+use super::ucx::UcxConfig;
 
 /// What a data plane needs to know.
 #[derive(Debug, Clone)]

@@ -3,21 +3,23 @@
 //! Called by the transfer agent (issue, renew, revoke) and by every serving path, whatever the transport.
 //! Pure but for its lock: time is an argument. Bounds: `GRANTS_MAX` grants.
 
-use std::{
-    collections::HashMap,
-    fmt,
-    ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use super::{
-    batch::{Direction, RegionId},
-    error::Refusal,
-    range_lock::RangeSet,
-};
+use super::batch::Direction;
+use super::batch::RegionId;
+use super::error::Refusal;
+use super::range_lock::RangeSet;
 
 /// Grants of one host at most, those included that ended while a peer still used them.
 pub const GRANTS_MAX: usize = 65_536;

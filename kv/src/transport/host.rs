@@ -3,23 +3,32 @@
 //! Owned by the fabric; read by every serving path. The table of hosts in this process is what `mem` connects through.
 //! Bounds: `REGIONS_MAX` regions; regions stay registered until the host ends, because peers name them by number.
 
-use std::{
-    collections::HashMap,
-    sync::{
-        Arc, LazyLock, Mutex, MutexGuard, PoisonError, RwLock, Weak,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::LazyLock;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::RwLock;
+use std::sync::Weak;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
 
-use super::{
-    batch::{Direction, RegionId},
-    descriptor::HostId,
-    error::{Refusal, TransferError},
-    grant::{Ask, Grant, GrantToken, Grants, Use},
-    region::Region,
-    wait::{Bounds, Kick},
-};
+use super::batch::Direction;
+use super::batch::RegionId;
+use super::descriptor::HostId;
+use super::error::Refusal;
+use super::error::TransferError;
+use super::grant::Ask;
+use super::grant::Grant;
+use super::grant::GrantToken;
+use super::grant::Grants;
+use super::grant::Use;
+use super::region::Region;
+use super::wait::Bounds;
+use super::wait::Kick;
 
 /// Regions of one host at most.
 pub const REGIONS_MAX: usize = 256;

@@ -2,15 +2,15 @@
 //!
 //! Called by the serving side; implemented by the transport. Never: touches a page before the gate said yes.
 
-use std::{os::fd::BorrowedFd, sync::Arc};
+use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 
-use super::{
-    batch::Checksums,
-    error::TransferError,
-    host::Serving,
-    region::{Region, RegionGuard},
-    stream::PageList,
-};
+use super::batch::Checksums;
+use super::error::TransferError;
+use super::host::Serving;
+use super::region::Region;
+use super::region::RegionGuard;
+use super::stream::PageList;
 
 /// What makes one-sided operations and messages possible on a connection.
 pub(crate) trait Lanes: Send + Sync + 'static {

@@ -2,23 +2,26 @@
 //!
 //! Called by the fabric; calls the peer's gate and copies. Never: goes around a grant, though it could.
 
-use std::{
-    sync::{Arc, Weak},
-    time::Instant,
-};
+use std::sync::Arc;
+use std::sync::Weak;
+use std::time::Instant;
 
-use super::{
-    Transport,
-    batch::{Batch, Direction, RegionId, Verifier},
-    copy,
-    descriptor::{Descriptor, Offer, TransportKind},
-    error::TransferError,
-    grant::Ask,
-    host::Host,
-    region::Region,
-    session::{Session, Wire},
-    transfer::Progress,
-};
+use super::Transport;
+use super::batch::Batch;
+use super::batch::Direction;
+use super::batch::RegionId;
+use super::batch::Verifier;
+use super::copy;
+use super::descriptor::Descriptor;
+use super::descriptor::Offer;
+use super::descriptor::TransportKind;
+use super::error::TransferError;
+use super::grant::Ask;
+use super::host::Host;
+use super::region::Region;
+use super::session::Session;
+use super::session::Wire;
+use super::transfer::Progress;
 
 /// Pages between two looks at deadline, cancellation and lease.
 const LOOK_EVERY: usize = 16;

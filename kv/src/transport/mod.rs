@@ -48,21 +48,46 @@ mod wait;
 
 use std::fmt;
 
-pub use batch::{Batch, Checksums, Direction, Hold, PAGE_BYTES_MAX, PAGES_MAX, Page, RegionId, fold, page_sum};
-pub use choice::{PROBE_LIMIT, Ways};
-pub use descriptor::{Descriptor, HostId, Offer, TransportKind, VERSION};
-pub use error::{Refusal, TransferError};
-pub use fabric::{Fabric, FabricConfig};
-pub use grant::{GRANTS_MAX, Grant, GrantToken, Grants};
-pub use host::{PROBE, PROBE_BYTES, REGIONS_MAX};
+pub use batch::Batch;
+pub use batch::Checksums;
+pub use batch::Direction;
+pub use batch::Hold;
+pub use batch::PAGE_BYTES_MAX;
+pub use batch::PAGES_MAX;
+pub use batch::Page;
+pub use batch::RegionId;
+pub use batch::fold;
+pub use batch::page_sum;
+pub use choice::PROBE_LIMIT;
+pub use choice::Ways;
+pub use descriptor::Descriptor;
+pub use descriptor::HostId;
+pub use descriptor::Offer;
+pub use descriptor::TransportKind;
+pub use descriptor::VERSION;
+pub use error::Refusal;
+pub use error::TransferError;
+pub use fabric::Fabric;
+pub use fabric::FabricConfig;
+pub use grant::GRANTS_MAX;
+pub use grant::Grant;
+pub use grant::GrantToken;
+pub use grant::Grants;
+pub use host::PROBE;
+pub use host::PROBE_BYTES;
+pub use host::REGIONS_MAX;
 pub use mem::Mem;
-pub use region::{Region, RegionGuard};
+pub use region::Region;
+pub use region::RegionGuard;
 pub use serve::CONNECTIONS;
-pub use session::{QUEUE, Session};
+pub use session::QUEUE;
+pub use session::Session;
 pub use shm::Shm;
 pub use tcp::Tcp;
-pub use transfer::{Done, Transfer};
-pub use ucx::{Ucx, UcxConfig};
+pub use transfer::Done;
+pub use transfer::Transfer;
+pub use ucx::Ucx;
+pub use ucx::UcxConfig;
 
 /// One way to move bytes.
 pub trait Transport: fmt::Debug + Send + Sync {

@@ -3,11 +3,13 @@
 //! A [`Claim`] acquires all of its ranges at once, so a batch or an engine step locks once, not once per page. Two claims
 //! conflict if one writes a byte that the other reads or writes. The lock is not fair: conflicts are rare and short.
 
-use std::{
-    ops::Range,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::Condvar;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
 
 /// How often a blocked thread checks for cancellation.
 const CANCEL_POLL: Duration = Duration::from_millis(5);

@@ -10,23 +10,26 @@
 //!
 //! A process or device that was given write access to the mapping is trusted to write only the ranges it was granted.
 
-use std::{
-    ffi::c_void,
-    io::IoSliceMut,
-    ops::Range,
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
-    ptr, slice,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::ffi::c_void;
+use std::io::IoSliceMut;
+use std::ops::Range;
+use std::os::fd::AsFd;
+use std::os::fd::BorrowedFd;
+use std::os::fd::OwnedFd;
+use std::ptr;
+use std::slice;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use rustix::{fs, mm};
+use rustix::fs;
+use rustix::mm;
 
-use super::{
-    copy,
-    error::TransferError,
-    range_lock::{Claim, RangeLock, RangeSet},
-};
+use super::copy;
+use super::error::TransferError;
+use super::range_lock::Claim;
+use super::range_lock::RangeLock;
+use super::range_lock::RangeSet;
 
 /// Longest wait for a conflicting guard. Reaching it means that two owners were given the same block.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

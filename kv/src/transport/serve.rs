@@ -5,35 +5,50 @@
 //! valid token within `FIRST_WORD`; keeps one that showed a wrong token.
 //! Bounds: `CONNECTIONS` connections; each operation by the time limit it names, at most `LIMIT_MAX`.
 
-use std::{
-    net::{SocketAddr, TcpListener},
-    os::{
-        fd::{AsFd, OwnedFd},
-        unix::net::UnixListener,
-    },
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    thread,
-    time::{Duration, Instant},
-};
+use std::net::SocketAddr;
+use std::net::TcpListener;
+use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixListener;
+use std::panic::AssertUnwindSafe;
+use std::panic::catch_unwind;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::Duration;
+use std::time::Instant;
 
 use rustix::event::PollFlags;
 
-use super::{
-    batch::{Checksums, Direction},
-    error::{Refusal, TransferError},
-    grant::{Ask, Use},
-    host::Host,
-    lane::{Job, Lane, Lanes},
-    proto::{ADDRESS_MAX, ANSWER, HEADER, Header, Op, Request, answer},
-    region::{Region, RegionGuard},
-    sockets,
-    stream::{Intake, cut, drain, send_segment},
-    wait::{Bounds, receive, send, wait_any},
-};
+use super::batch::Checksums;
+use super::batch::Direction;
+use super::error::Refusal;
+use super::error::TransferError;
+use super::grant::Ask;
+use super::grant::Use;
+use super::host::Host;
+use super::lane::Job;
+use super::lane::Lane;
+use super::lane::Lanes;
+use super::proto::ADDRESS_MAX;
+use super::proto::ANSWER;
+use super::proto::HEADER;
+use super::proto::Header;
+use super::proto::Op;
+use super::proto::Request;
+use super::proto::answer;
+use super::region::Region;
+use super::region::RegionGuard;
+use super::sockets;
+use super::stream::Intake;
+use super::stream::cut;
+use super::stream::drain;
+use super::stream::send_segment;
+use super::wait::Bounds;
+use super::wait::receive;
+use super::wait::send;
+use super::wait::wait_any;
 
 /// Data connections of one host.
 pub const CONNECTIONS: usize = 512;

@@ -5,24 +5,32 @@
 //! works the same under any. Batches of one session run in the order of their posts.
 //! Never: lets one batch's failure reach the next. Bounds: `QUEUE` batches wait; each ends by its own deadline.
 
-use std::{
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering},
-        mpsc::{Receiver, SyncSender, TrySendError, sync_channel},
-    },
-    thread,
-    time::{Duration, Instant},
-};
+use std::panic::AssertUnwindSafe;
+use std::panic::catch_unwind;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::Receiver;
+use std::sync::mpsc::SyncSender;
+use std::sync::mpsc::TrySendError;
+use std::sync::mpsc::sync_channel;
+use std::thread;
+use std::time::Duration;
+use std::time::Instant;
 
-use super::{
-    batch::Batch,
-    descriptor::{HostId, TransportKind},
-    error::{Refusal, TransferError},
-    transfer::{Done, Progress, Transfer},
-    wait::{Kick, watch},
-};
+use super::batch::Batch;
+use super::descriptor::HostId;
+use super::descriptor::TransportKind;
+use super::error::Refusal;
+use super::error::TransferError;
+use super::transfer::Done;
+use super::transfer::Progress;
+use super::transfer::Transfer;
+use super::wait::Kick;
+use super::wait::watch;
 
 /// Batches that wait in one session.
 pub const QUEUE: usize = 64;

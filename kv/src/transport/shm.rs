@@ -8,29 +8,43 @@
 //! what its checksums vouch for needs no second word, so its end is told after it is over, and the answer is not waited for.
 //! Never: lets what was copied count before the owner's gate said yes.
 
-use std::{
-    collections::HashMap,
-    os::fd::{AsFd, OwnedFd},
-    sync::{Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
 
 use rustix::io;
 
-use super::{
-    Transport,
-    batch::{Batch, Checksums, Direction, RegionId},
-    descriptor::{Descriptor, HostId, Offer, TransportKind},
-    error::{Refusal, TransferError},
-    mem::copy_pages,
-    proto::{ANSWER, Op, Request, read_answer},
-    region::Region,
-    session::{Session, Wire},
-    sockets,
-    tcp::{answered, request},
-    transfer::Progress,
-    wait::{Bounds, hung_up, receive, send},
-};
+use super::Transport;
+use super::batch::Batch;
+use super::batch::Checksums;
+use super::batch::Direction;
+use super::batch::RegionId;
+use super::descriptor::Descriptor;
+use super::descriptor::HostId;
+use super::descriptor::Offer;
+use super::descriptor::TransportKind;
+use super::error::Refusal;
+use super::error::TransferError;
+use super::mem::copy_pages;
+use super::proto::ANSWER;
+use super::proto::Op;
+use super::proto::Request;
+use super::proto::read_answer;
+use super::region::Region;
+use super::session::Session;
+use super::session::Wire;
+use super::sockets;
+use super::tcp::answered;
+use super::tcp::request;
+use super::transfer::Progress;
+use super::wait::Bounds;
+use super::wait::hung_up;
+use super::wait::receive;
+use super::wait::send;
 
 /// Reaches hosts of this machine and this user.
 #[derive(Debug)]

@@ -2,33 +2,37 @@
 //!
 //! Called by sessions and by the serving side.
 
-use std::{
-    io::{IoSlice, IoSliceMut},
-    mem::MaybeUninit,
-    net::SocketAddr,
-    os::{
-        fd::{AsFd, BorrowedFd, OwnedFd},
-        linux::net::SocketAddrExt,
-        unix::net::{SocketAddr as LocalAddr, UnixListener},
-    },
-    time::Duration,
-};
+use std::io::IoSlice;
+use std::io::IoSliceMut;
+use std::mem::MaybeUninit;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::os::fd::BorrowedFd;
+use std::os::fd::OwnedFd;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::SocketAddr as LocalAddr;
+use std::os::unix::net::UnixListener;
+use std::time::Duration;
 
-use rustix::{
-    event::PollFlags,
-    io::{Errno, ioctl_fionbio},
-    net::{
-        self, AddressFamily, RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, SocketFlags, SocketType,
-        sockopt,
-    },
-};
+use rustix::event::PollFlags;
+use rustix::io::Errno;
+use rustix::io::ioctl_fionbio;
+use rustix::net::AddressFamily;
+use rustix::net::RecvAncillaryBuffer;
+use rustix::net::RecvFlags;
+use rustix::net::SendAncillaryBuffer;
+use rustix::net::SendFlags;
+use rustix::net::SocketFlags;
+use rustix::net::SocketType;
+use rustix::net::sockopt;
+use rustix::net;
 
-use super::{
-    descriptor::HostId,
-    error::TransferError,
-    proto::ANSWER,
-    wait::{Bounds, ready, receive},
-};
+use super::descriptor::HostId;
+use super::error::TransferError;
+use super::proto::ANSWER;
+use super::wait::Bounds;
+use super::wait::ready;
+use super::wait::receive;
 
 /// What the kernel may hold of one connection's bytes; it grants what its own limit allows.
 const BUFFER: usize = 4 << 20;

@@ -3,16 +3,26 @@
 //! Called by the `tcp` session and by the serving side. Adjacent pages become one slice of a vectored call, so no byte
 //! is copied in this process. Never: keeps an address beyond one call.
 
-use std::{hash::Hasher, io::IoSlice, ops::Range, os::fd::BorrowedFd};
+use std::hash::Hasher;
+use std::io::IoSlice;
+use std::ops::Range;
+use std::os::fd::BorrowedFd;
 
 use twox_hash::XxHash3_64;
 
-use super::{
-    batch::{Checksums, Segment, Verifier, page_sum, segments},
-    error::TransferError,
-    region::{Region, RegionGuard, page_range},
-    wait::{Bounds, receive, receive_all, send_with},
-};
+use super::batch::Checksums;
+use super::batch::Segment;
+use super::batch::Verifier;
+use super::batch::page_sum;
+use super::batch::segments;
+use super::error::TransferError;
+use super::region::Region;
+use super::region::RegionGuard;
+use super::region::page_range;
+use super::wait::Bounds;
+use super::wait::receive;
+use super::wait::receive_all;
+use super::wait::send_with;
 
 /// Pages of one region, in the order of the stream: (offset, bytes).
 pub(crate) type PageList<'a> = &'a [(u64, u32)];

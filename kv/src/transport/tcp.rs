@@ -5,25 +5,38 @@
 //! but who can read the network can read KV and tokens. Use it on a network that is trusted as far.
 //! Never: keeps a connection on which something went wrong; the next batch opens a fresh one.
 
-use std::{
-    net::SocketAddr,
-    os::fd::{AsFd, OwnedFd},
-    time::Instant,
-};
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
+use std::time::Instant;
 
-use super::{
-    Transport,
-    batch::{Batch, Direction, RegionId},
-    descriptor::{Descriptor, Offer, TransportKind},
-    error::{Refusal, TransferError},
-    proto::{ANSWER, Op, Request, read_answer},
-    region::Region,
-    session::{Session, Wire},
-    sockets,
-    stream::{Intake, PageList, cut, send_segment},
-    transfer::Progress,
-    wait::{Bounds, hung_up, readable, receive, send},
-};
+use super::Transport;
+use super::batch::Batch;
+use super::batch::Direction;
+use super::batch::RegionId;
+use super::descriptor::Descriptor;
+use super::descriptor::Offer;
+use super::descriptor::TransportKind;
+use super::error::Refusal;
+use super::error::TransferError;
+use super::proto::ANSWER;
+use super::proto::Op;
+use super::proto::Request;
+use super::proto::read_answer;
+use super::region::Region;
+use super::session::Session;
+use super::session::Wire;
+use super::sockets;
+use super::stream::Intake;
+use super::stream::PageList;
+use super::stream::cut;
+use super::stream::send_segment;
+use super::transfer::Progress;
+use super::wait::Bounds;
+use super::wait::hung_up;
+use super::wait::readable;
+use super::wait::receive;
+use super::wait::send;
 
 /// Reaches hosts that listen.
 #[derive(Debug)]

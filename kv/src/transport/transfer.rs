@@ -3,21 +3,25 @@
 //! Called by the transfer agent; written by the session's thread. It needs no particular runtime: wakers for `await`, a
 //! condition variable for threads. Never: resolves while anything may still touch the batch's pages.
 
-use std::{
-    future::Future,
-    pin::Pin,
-    sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
-    },
-    task::{Context, Poll, Waker},
-    time::{Duration, Instant},
-};
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::Condvar;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::task::Context;
+use std::task::Poll;
+use std::task::Waker;
+use std::time::Duration;
+use std::time::Instant;
 
-use super::{
-    error::TransferError,
-    wait::{Kick, watch},
-};
+use super::error::TransferError;
+use super::wait::Kick;
+use super::wait::watch;
 
 /// A transfer that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]

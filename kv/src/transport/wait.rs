@@ -3,17 +3,22 @@
 //! Called by sessions and by the serving side. Sockets are in non-blocking mode; a call is tried first and waits only when
 //! the kernel says so. Never: waits without a deadline or a kick that can end it.
 
-use std::{
-    io::IoSliceMut,
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
-    thread,
-    time::{Duration, Instant},
-};
+use std::io::IoSliceMut;
+use std::os::fd::AsFd;
+use std::os::fd::BorrowedFd;
+use std::os::fd::OwnedFd;
+use std::thread;
+use std::time::Duration;
+use std::time::Instant;
 
-use rustix::{
-    event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll},
-    io::{self, Errno},
-};
+use rustix::event::EventfdFlags;
+use rustix::event::PollFd;
+use rustix::event::PollFlags;
+use rustix::event::Timespec;
+use rustix::event::eventfd;
+use rustix::event::poll;
+use rustix::io::Errno;
+use rustix::io;
 
 use super::error::TransferError;
 

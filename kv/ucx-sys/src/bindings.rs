@@ -7,7 +7,11 @@
 #![allow(non_camel_case_types, reason = "the names are those of the C headers")]
 #![allow(dead_code, reason = "fields are there for the layout")]
 
-use std::ffi::{c_char, c_int, c_uint, c_ulong, c_void};
+use std::ffi::c_char;
+use std::ffi::c_int;
+use std::ffi::c_uint;
+use std::ffi::c_ulong;
+use std::ffi::c_void;
 
 pub(crate) type ucs_status_t = i8;
 pub(crate) type ucs_status_ptr_t = *mut c_void;
@@ -222,7 +226,8 @@ pub(crate) struct ucp_am_recv_param_t {
 
 #[cfg(target_pointer_width = "64")]
 const _: () = {
-    use std::mem::{offset_of, size_of};
+    use std::mem::offset_of;
+    use std::mem::size_of;
     assert!(size_of::<ucp_params_t>() == 88 && offset_of!(ucp_params_t, mt_workers_shared) == 48);
     assert!(size_of::<ucp_context_attr_t>() == 72 && offset_of!(ucp_context_attr_t, memory_types) == 24);
     assert!(size_of::<ucp_worker_params_t>() == 200 && offset_of!(ucp_worker_params_t, events) == 144);

@@ -2,17 +2,15 @@
 //!
 //! Called by whoever starts UCX. Shared by all threads: UCX is asked for its own locks.
 
-use std::{
-    ffi::{CString, c_void},
-    mem::zeroed,
-    ptr,
-    sync::Arc,
-};
+use std::ffi::CString;
+use std::ffi::c_void;
+use std::mem::zeroed;
+use std::ptr;
+use std::sync::Arc;
 
-use crate::{
-    bindings::*,
-    library::{Fault, Library},
-};
+use crate::bindings::*;
+use crate::library::Fault;
+use crate::library::Library;
 
 /// The library's status for a call that cannot be made with these arguments.
 pub(crate) const INVALID: ucs_status_t = -5;

@@ -3,21 +3,20 @@
 //! Called by the thread of its worker. An operation that fails leaves the endpoint to be dropped: a UCX endpoint in error
 //! may accept more and never end it.
 
-use std::{
-    cell::{Cell, RefCell},
-    ffi::c_void,
-    mem::zeroed,
-    ptr,
-    rc::Rc,
-    time::{Duration, Instant},
-};
+use std::cell::Cell;
+use std::cell::RefCell;
+use std::ffi::c_void;
+use std::mem::zeroed;
+use std::ptr;
+use std::rc::Rc;
+use std::time::Duration;
+use std::time::Instant;
 
-use crate::{
-    bindings::*,
-    context::Memory,
-    library::Fault,
-    worker::{Inner as Worker, MESSAGE},
-};
+use crate::bindings::*;
+use crate::context::Memory;
+use crate::library::Fault;
+use crate::worker::Inner as Worker;
+use crate::worker::MESSAGE;
 
 /// How long a forced close may take. It ends at once unless the library is broken.
 const CLOSING: Duration = Duration::from_millis(200);

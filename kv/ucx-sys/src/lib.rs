@@ -23,7 +23,14 @@ mod endpoint;
 mod library;
 mod worker;
 
-pub use context::{Context, Memory};
-pub use endpoint::{Endpoint, RemoteKey, Request};
-pub use library::{Fault, Library, LoadError, OLDEST, Version};
+pub use context::Context;
+pub use context::Memory;
+pub use endpoint::Endpoint;
+pub use endpoint::RemoteKey;
+pub use endpoint::Request;
+pub use library::Fault;
+pub use library::Library;
+pub use library::LoadError;
+pub use library::OLDEST;
+pub use library::Version;
 pub use worker::Worker;

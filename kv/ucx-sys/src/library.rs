@@ -3,17 +3,29 @@
 //! Called by whoever starts UCX; calls the dynamic loader. Never: unloads it. UCX has threads' and exit handlers of its
 //! own that must not lose their code.
 
-use std::{
-    ffi::{CStr, c_char, c_int, c_uint},
-    fmt,
-    path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::ffi::CStr;
+use std::ffi::c_char;
+use std::ffi::c_int;
+use std::ffi::c_uint;
+use std::fmt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
-use libloading::os::unix::{Library as Handle, RTLD_GLOBAL, RTLD_LAZY, RTLD_LOCAL, RTLD_NOW};
+use libloading::os::unix::Library as Handle;
+use libloading::os::unix::RTLD_GLOBAL;
+use libloading::os::unix::RTLD_LAZY;
+use libloading::os::unix::RTLD_LOCAL;
+use libloading::os::unix::RTLD_NOW;
 use thiserror::Error;
 
-use crate::bindings::{Api, UCS_ERR_LAST, UCS_INPROGRESS, ucs_status_ptr_t, ucs_status_t};
+use crate::bindings::Api;
+use crate::bindings::UCS_ERR_LAST;
+use crate::bindings::UCS_INPROGRESS;
+use crate::bindings::ucs_status_ptr_t;
+use crate::bindings::ucs_status_t;
 
 /// The oldest version of UCX that was tried with these bindings.
 pub const OLDEST: Version = Version { major: 1, minor: 13, patch: 0 };

@@ -3,24 +3,24 @@
 //! Called by the thread that owns it. Never: leaves that thread (`Rc` sees to it), which is why it can be made in UCX's
 //! fastest mode.
 
-use std::{
-    cell::OnceCell,
-    ffi::{c_uint, c_void},
-    fmt,
-    mem::zeroed,
-    os::fd::{BorrowedFd, RawFd},
-    ptr,
-    rc::Rc,
-    slice,
-    sync::Arc,
-};
+use std::cell::OnceCell;
+use std::ffi::c_uint;
+use std::ffi::c_void;
+use std::fmt;
+use std::mem::zeroed;
+use std::os::fd::BorrowedFd;
+use std::os::fd::RawFd;
+use std::ptr;
+use std::rc::Rc;
+use std::slice;
+use std::sync::Arc;
 
-use crate::{
-    bindings::*,
-    context::{Context, INVALID},
-    endpoint::Endpoint,
-    library::{Fault, Library},
-};
+use crate::bindings::*;
+use crate::context::Context;
+use crate::context::INVALID;
+use crate::endpoint::Endpoint;
+use crate::library::Fault;
+use crate::library::Library;
 
 /// The number by which UCX knows this crate's one kind of message.
 pub(crate) const MESSAGE: c_uint = 1;

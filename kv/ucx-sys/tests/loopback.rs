@@ -1,18 +1,24 @@
 //! The real library, between two contexts of this process: what is put can be got back, and a peer that is gone is an
 //! error.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-        mpsc,
-    },
-    thread,
-    time::{Duration, Instant},
-};
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
+use std::time::Instant;
 
-use ucx_sys::{Context, Endpoint, Library, LoadError, Memory, OLDEST, Request, Worker};
+use ucx_sys::Context;
+use ucx_sys::Endpoint;
+use ucx_sys::Library;
+use ucx_sys::LoadError;
+use ucx_sys::Memory;
+use ucx_sys::OLDEST;
+use ucx_sys::Request;
+use ucx_sys::Worker;
 
 const BYTES: usize = 1 << 20;
 

@@ -1,18 +1,24 @@
 //! Looks at nodes without being a member: their tables over links that are kept open.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    net::SocketAddr,
-    path::Path,
-    sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use starling::control::{InstanceRow, NodeRow, op};
-use starling_cluster::{link::ControlClient, security::KeyRing};
-use tokio::{sync::Mutex as AsyncMutex, task::JoinSet};
+use starling::control::InstanceRow;
+use starling::control::NodeRow;
+use starling::control::op;
+use starling_cluster::link::ControlClient;
+use starling_cluster::security::KeyRing;
+use tokio::sync::Mutex as AsyncMutex;
+use tokio::task::JoinSet;
 
 use crate::harness::Node;
 

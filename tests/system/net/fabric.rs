@@ -3,22 +3,22 @@
 //! A thread with a runtime of its own, so that a busy test slows no packet. Bounds: the kernel's queue of each device;
 //! [`CAPTURE_MAX`] bytes of captured packets. When it is dropped the devices are gone.
 
-use std::{
-    collections::HashSet,
-    fs::File,
-    net::Ipv4Addr,
-    sync::{Arc, Mutex, PoisonError},
-    thread::JoinHandle,
-    time::Duration,
-};
+use std::collections::HashSet;
+use std::fs::File;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::PoisonError;
+use std::thread::JoinHandle;
+use std::time::Duration;
 
-use tokio::{
-    io::{Interest, unix::AsyncFd},
-    sync::mpsc,
-    task::JoinSet,
-};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
-use super::packet::{Nat, head};
+use super::packet::Nat;
+use super::packet::head;
 
 /// Captured bytes; what comes later is only counted.
 const CAPTURE_MAX: usize = 64 << 20;

@@ -1,6 +1,8 @@
 //! Measured figures against their bars: printed, and kept for `bench/mesh_bars.py` when it asks.
 
-use std::{fs::File, io::Write, time::Duration};
+use std::fs::File;
+use std::io::Write;
+use std::time::Duration;
 
 /// Factor by which a duration may exceed its target before a test fails. Benchmarks record the exact target.
 const TIMING_SLACK: f64 = 3.0;

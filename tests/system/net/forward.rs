@@ -1,17 +1,14 @@
 //! A port that passes everything on to another one, as a sidecar or a port mapping does: TCP and UDP.
 
-use std::{
-    net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
-use tokio::{
-    net::{TcpListener, TcpStream, UdpSocket},
-    task::JoinSet,
-};
+use tokio::net::TcpListener;
+use tokio::net::TcpStream;
+use tokio::net::UdpSocket;
+use tokio::task::JoinSet;
 
 /// A forwarded port; it closes when this is dropped.
 #[derive(Debug)]

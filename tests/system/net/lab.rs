@@ -1,15 +1,20 @@
 //! A cluster whose nodes live on a network of their own.
 
-use std::{net::Ipv4Addr, path::Path, time::Duration};
+use std::net::Ipv4Addr;
+use std::path::Path;
+use std::time::Duration;
 
-use super::{
-    eyes::Eyes,
-    fabric::{Fabric, Seen},
-    namespace::{self, Namespace, ip},
-    packet::Nat,
-    tun,
-};
-use crate::harness::{Cluster, Launched, Node};
+use super::eyes::Eyes;
+use super::fabric::Fabric;
+use super::fabric::Seen;
+use super::namespace::Namespace;
+use super::namespace::ip;
+use super::namespace;
+use super::packet::Nat;
+use super::tun;
+use crate::harness::Cluster;
+use crate::harness::Launched;
+use crate::harness::Node;
 
 /// The port of every node's cluster address, and the one of its HTTP server.
 const MESH_PORT: u16 = 7400;

@@ -1,9 +1,8 @@
 //! Network namespaces by `ip netns`, deleted with everything in them when their guard is dropped.
 
-use std::{
-    io::Write,
-    process::{Command, Stdio},
-};
+use std::io::Write;
+use std::process::Command;
+use std::process::Stdio;
 
 /// Every namespace of these tests is called so, with the process and a number behind it.
 const PREFIX: &str = "starling-test";

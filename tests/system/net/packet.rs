@@ -1,6 +1,7 @@
 //! What the network must know of an IPv4 packet, and address translation. Pure.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::Ipv4Addr;
+use std::net::SocketAddrV4;
 
 const UDP: u8 = 17;
 const TCP: u8 = 6;

@@ -1,9 +1,13 @@
 //! Opens a network device whose other side is this process: packets sent to it are read here, packets written here
 //! arrive at it. It is gone when the file is closed, however the process ends.
 
-use std::{fs::File, io, os::unix::fs::OpenOptionsExt};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
 
-use rustix::ioctl::{Opcode, Setter, ioctl};
+use rustix::ioctl::Opcode;
+use rustix::ioctl::Setter;
+use rustix::ioctl::ioctl;
 
 /// `TUNSETIFF` of linux/if_tun.h.
 const SET_INTERFACE: Opcode = 0x4004_54ca;

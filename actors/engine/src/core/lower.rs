@@ -5,23 +5,30 @@
 //! written to its slot only while a sequence waits for it, after its tokens and parent were compared.
 //! Never: hands a block to two owners, waits beyond a deadline. Bounds: those of the tiers; one entry a ticket.
 
-use std::{collections::HashMap, time::Duration};
+use std::collections::HashMap;
+use std::time::Duration;
 
 use starling_ids::BlockHash;
-use starling_kv::{
-    events::KvEvent,
-    index::Tier,
-    tier::{
-        Arrival, DiskError, Ticket, TierBlock, TierInventory, TierOptions, TierReader, TierShape, TierStats, Tiers,
-        Worth,
-    },
-};
+use starling_kv::events::KvEvent;
+use starling_kv::index::Tier;
+use starling_kv::tier::Arrival;
+use starling_kv::tier::DiskError;
+use starling_kv::tier::Ticket;
+use starling_kv::tier::TierBlock;
+use starling_kv::tier::TierInventory;
+use starling_kv::tier::TierOptions;
+use starling_kv::tier::TierReader;
+use starling_kv::tier::TierShape;
+use starling_kv::tier::TierStats;
+use starling_kv::tier::Tiers;
+use starling_kv::tier::Worth;
 
 use super::CoreEngine;
-use crate::{
-    backend::Backend,
-    scheduler::{Below, Fetch, Plan, Sequence},
-};
+use crate::backend::Backend;
+use crate::scheduler::Below;
+use crate::scheduler::Fetch;
+use crate::scheduler::Plan;
+use crate::scheduler::Sequence;
 
 /// Longest wait for blocks when there is nothing to compute.
 pub(super) const ARRIVAL_WAIT: Duration = Duration::from_millis(5);

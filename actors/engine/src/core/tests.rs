@@ -2,14 +2,17 @@
 
 use std::sync::Arc;
 
-use starling_ids::{ModelId, TokenId};
+use starling_ids::ModelId;
+use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 
 use super::*;
-use crate::{
-    backend::BlockSlot,
-    contract::{EngineLimits, FinishReason, ModelCard, SamplingParams, StopParams},
-};
+use crate::backend::BlockSlot;
+use crate::contract::EngineLimits;
+use crate::contract::FinishReason;
+use crate::contract::ModelCard;
+use crate::contract::SamplingParams;
+use crate::contract::StopParams;
 
 const VOCAB: usize = 64;
 /// After this token the logits are not numbers.

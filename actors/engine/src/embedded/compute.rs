@@ -6,18 +6,26 @@
 //! Called by the forward pass and the repacker. Never: leaves a thread behind; dropping the pool joins them all.
 //! Bounds: one job at a time. If a task panics: the job ends, [`Turn::run`] says so, the pool stays usable.
 
-use std::{
-    panic::{AssertUnwindSafe, catch_unwind},
-    sync::{
-        Arc, Condvar, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicPtr, AtomicU64, AtomicUsize, Ordering, fence},
-    },
-    thread::{self, JoinHandle},
-};
+use std::panic::AssertUnwindSafe;
+use std::panic::catch_unwind;
+use std::sync::Arc;
+use std::sync::Condvar;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicPtr;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::sync::atomic::fence;
+use std::thread::JoinHandle;
+use std::thread;
 
 use thiserror::Error;
 
-use crate::stall::{CHECK_INTERVAL, report_progress};
+use crate::stall::CHECK_INTERVAL;
+use crate::stall::report_progress;
 
 /// Spins of an idle thread before it parks: about 50 µs, longer than any gap within a step.
 const SPINS: u32 = 3_000;

@@ -2,7 +2,8 @@
 //!
 //! Called by the GGUF and Hugging Face readers; pure. Never: accepts a shape that a kernel cannot hold.
 
-use super::{kernels::generic::LANES, quant::BLOCK};
+use super::kernels::generic::LANES;
+use super::quant::BLOCK;
 
 /// Hyper-parameters of a Llama-architecture model.
 #[derive(Debug, Clone, PartialEq)]

@@ -6,25 +6,31 @@
 //! Called by the engine through [`Backend`]; calls the kernels on the pool. Never: allocates or frees a block.
 //! Bounds: scratch memory for one chunk; logits for the items that ask. If a task panics: the step fails.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::time::Duration;
 
-use super::{
-    compute::ReplaceablePool,
-    config::LlamaConfig,
-    kernels::{Columns, Kernels, generic::AttendScratch},
-    kv_store::{BLOCK_TOKENS, KvShape, KvStore},
-    matmul::MatmulScratch,
-    pass::{Pass, Tile},
-    weights::Weights,
-};
-use crate::{
-    backend::{Backend, Batch, BatchItem, BlockSlot, Computed, KvMemory, Row},
-    contract::EngineError,
-    loader::Activations,
-};
+use super::compute::ReplaceablePool;
+use super::config::LlamaConfig;
+use super::kernels::Columns;
+use super::kernels::Kernels;
+use super::kernels::generic::AttendScratch;
+use super::kv_store::BLOCK_TOKENS;
+use super::kv_store::KvShape;
+use super::kv_store::KvStore;
+use super::matmul::MatmulScratch;
+use super::pass::Pass;
+use super::pass::Tile;
+use super::weights::Weights;
+use crate::backend::Backend;
+use crate::backend::Batch;
+use crate::backend::BatchItem;
+use crate::backend::BlockSlot;
+use crate::backend::Computed;
+use crate::backend::KvMemory;
+use crate::backend::Row;
+use crate::contract::EngineError;
+use crate::loader::Activations;
 
 /// Tokens computed together: enough that unpacking weights costs little, few enough to stay in the cache.
 const CHUNK_TOKENS: usize = 256;

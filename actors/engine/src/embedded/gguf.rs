@@ -5,7 +5,8 @@
 //! Never: panics on any input, or returns a tensor that reaches past the end of the file.
 //! Bounds: arrays nest at most twice; every count is checked against the bytes that are left.
 
-use std::{collections::HashMap, ops::Range};
+use std::collections::HashMap;
+use std::ops::Range;
 
 use super::quant::TensorType;
 

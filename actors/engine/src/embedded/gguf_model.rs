@@ -4,13 +4,16 @@
 
 use memmap2::Mmap;
 
-use super::{
-    config::{LlamaConfig, RotaryScaling, rotary_angles},
-    gguf::Gguf,
-    quant::{BLOCK, TensorType, dequantized_row},
-    repack::Source,
-    weights::{Part, Tensors},
-};
+use super::config::LlamaConfig;
+use super::config::RotaryScaling;
+use super::config::rotary_angles;
+use super::gguf::Gguf;
+use super::quant::BLOCK;
+use super::quant::TensorType;
+use super::quant::dequantized_row;
+use super::repack::Source;
+use super::weights::Part;
+use super::weights::Tensors;
 
 /// An open file.
 pub(super) struct GgufModel {

@@ -3,30 +3,32 @@
 //! Called by the loader; calls `safetensors` for headers over memory maps. Never: runs code from the folder, or accepts
 //! a setting it does not honour; what is not supported is refused by name.
 
-use std::{
-    collections::{HashMap, HashSet},
-    fs,
-    ops::Range,
-    path::{Path, PathBuf},
-};
+use std::collections::HashMap;
+use std::collections::HashSet;
+use std::fs;
+use std::ops::Range;
+use std::path::Path;
+use std::path::PathBuf;
 
 use memmap2::Mmap;
-use safetensors::{Dtype, SafeTensors};
+use safetensors::Dtype;
+use safetensors::SafeTensors;
 use serde_json::Value;
 use starling_ids::TokenId;
 
-use super::{
-    Borrowed,
-    config::{LlamaConfig, RotaryScaling, rotary_angles},
-    map,
-    quant::{BLOCK, TensorType},
-    repack::Source,
-    weights::{Part, Tensors},
-};
-use crate::{
-    bundle::{Drawing, TokenizerBundle},
-    loader::LoadError,
-};
+use super::Borrowed;
+use super::config::LlamaConfig;
+use super::config::RotaryScaling;
+use super::config::rotary_angles;
+use super::map;
+use super::quant::BLOCK;
+use super::quant::TensorType;
+use super::repack::Source;
+use super::weights::Part;
+use super::weights::Tensors;
+use crate::bundle::Drawing;
+use crate::bundle::TokenizerBundle;
+use crate::loader::LoadError;
 
 /// One tensor of one file.
 struct Entry {

@@ -6,13 +6,17 @@
 //! Never: hands out or frees a block; that is the pool's.
 //! Bounds: one allocation of `slots` blocks, backed by the system as it is first written.
 
-use starling_kv::{
-    layout::{KvDtype, KvLayout, KvOrder},
-    transport::{Region, RegionGuard, TransferError},
-};
+use starling_kv::layout::KvDtype;
+use starling_kv::layout::KvLayout;
+use starling_kv::layout::KvOrder;
+use starling_kv::transport::Region;
+use starling_kv::transport::RegionGuard;
+use starling_kv::transport::TransferError;
 
-use super::{config::LlamaConfig, kernels::generic::KEYS};
-use crate::backend::{BatchItem, BlockSlot};
+use super::config::LlamaConfig;
+use super::kernels::generic::KEYS;
+use crate::backend::BatchItem;
+use crate::backend::BlockSlot;
 
 /// Tokens of a block.
 pub(super) const BLOCK_TOKENS: usize = KEYS;

@@ -3,13 +3,15 @@
 //! A task is a run of panels times a tile of columns. Which thread does it, and how large it is, changes no bit.
 //! Called by the forward pass; calls the kernels. Bounds: scratch of one unit of panels per thread.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
-use super::{
-    compute::Turn,
-    kernels::{Columns, Kernels},
-    repack::{Arena, Matrix, PANEL_ROWS},
-};
+use super::compute::Turn;
+use super::kernels::Columns;
+use super::kernels::Kernels;
+use super::repack::Arena;
+use super::repack::Matrix;
+use super::repack::PANEL_ROWS;
 use crate::contract::EngineError;
 
 /// Panels of a group of gate and up rows.

@@ -21,38 +21,47 @@ mod tests;
 mod tokenizer;
 mod weights;
 
-use std::{
-    fs::File,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::SystemTime,
-};
+use std::fs::File;
+use std::path::Path;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::SystemTime;
 
 use memmap2::Mmap;
-use starling_ids::{ModelId, TokenId};
+use starling_ids::ModelId;
+use starling_ids::TokenId;
 use starling_kv::layout::KvLayout;
 use twox_hash::XxHash3_64;
 
-pub use self::kernels::speed::{Gain as KernelGain, gains as kernel_gains};
-use self::{
-    compute::{Pool, ReplaceablePool},
-    config::LlamaConfig,
-    forward::{CpuBackend, Model},
-    gguf_model::GgufModel,
-    kernels::Kernels,
-    kv_store::{BLOCK_TOKENS, KvShape},
-    tokenizer::GgufTokenizer,
-    weights::Tensors,
-};
-use crate::{
-    bundle::TokenizerBundle,
-    contract::{Capabilities, Engine, EngineLimits, ModelCard, SubmitError},
-    core::CoreEngine,
-    guide::{Guide, Guides},
-    hub,
-    identity::{Checkpoint, KvIdentity},
-    loader::{LoadError, LoadedModel, ModelOptions, Progress},
-};
+use self::compute::Pool;
+use self::compute::ReplaceablePool;
+use self::config::LlamaConfig;
+use self::forward::CpuBackend;
+use self::forward::Model;
+use self::gguf_model::GgufModel;
+use self::kernels::Kernels;
+pub use self::kernels::speed::Gain as KernelGain;
+pub use self::kernels::speed::gains as kernel_gains;
+use self::kv_store::BLOCK_TOKENS;
+use self::kv_store::KvShape;
+use self::tokenizer::GgufTokenizer;
+use self::weights::Tensors;
+use crate::bundle::TokenizerBundle;
+use crate::contract::Capabilities;
+use crate::contract::Engine;
+use crate::contract::EngineLimits;
+use crate::contract::ModelCard;
+use crate::contract::SubmitError;
+use crate::core::CoreEngine;
+use crate::guide::Guide;
+use crate::guide::Guides;
+use crate::hub;
+use crate::identity::Checkpoint;
+use crate::identity::KvIdentity;
+use crate::loader::LoadError;
+use crate::loader::LoadedModel;
+use crate::loader::ModelOptions;
+use crate::loader::Progress;
 
 /// Fewer blocks hold no conversation.
 const KV_BLOCKS_MIN: usize = 16;

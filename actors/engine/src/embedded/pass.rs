@@ -3,19 +3,30 @@
 //! A phase forks over the pool where it pays and ends before the next begins. Called by the backend, which holds the
 //! memory; calls the kernels and the products. Never: keeps anything between two chunks.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
+use std::sync::PoisonError;
 
-use super::{
-    compute::Turn,
-    forward::{Buffers, Column, Model, Worker, step_error},
-    kernels::{Columns, ColumnsOut, generic::Attend},
-    kv_store::{BLOCK_TOKENS, KvStore},
-    matmul::{GATE_UNIT, MatmulScratch, Product, Rows},
-    quant::BLOCK,
-    repack::{Matrix, PANEL_ROWS},
-    weights::Layer,
-};
-use crate::{backend::Batch, contract::EngineError};
+use super::compute::Turn;
+use super::forward::Buffers;
+use super::forward::Column;
+use super::forward::Model;
+use super::forward::Worker;
+use super::forward::step_error;
+use super::kernels::Columns;
+use super::kernels::ColumnsOut;
+use super::kernels::generic::Attend;
+use super::kv_store::BLOCK_TOKENS;
+use super::kv_store::KvStore;
+use super::matmul::GATE_UNIT;
+use super::matmul::MatmulScratch;
+use super::matmul::Product;
+use super::matmul::Rows;
+use super::quant::BLOCK;
+use super::repack::Matrix;
+use super::repack::PANEL_ROWS;
+use super::weights::Layer;
+use crate::backend::Batch;
+use crate::contract::EngineError;
 
 /// Query rows of one attention task.
 const ATTEND_ROWS: usize = 24;

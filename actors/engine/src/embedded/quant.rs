@@ -4,7 +4,8 @@
 //! and [`Q8Block`] (8-bit numbers with a scale). Q4_0, Q4_1, Q5_0 and Q8_0 keep their numbers exactly; Q4_K
 //! keeps its numbers and rounds its scales to f16; all else is dequantized and quantized again to 8 bits.
 
-use half::{bf16, f16};
+use half::bf16;
+use half::f16;
 
 /// Weights that share a scale in both internal forms.
 pub(super) const BLOCK: usize = 32;

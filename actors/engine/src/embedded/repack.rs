@@ -14,10 +14,11 @@
 use half::f16;
 use memmap2::MmapMut;
 
-use super::{
-    compute::Turn,
-    quant::{BLOCK, TensorType, eight_bit_block, four_bit_block},
-};
+use super::compute::Turn;
+use super::quant::BLOCK;
+use super::quant::TensorType;
+use super::quant::eight_bit_block;
+use super::quant::four_bit_block;
 
 /// Rows of one panel.
 pub(super) const PANEL_ROWS: usize = 16;

@@ -9,7 +9,11 @@ mod tiny;
 
 use starling_ids::TokenId;
 
-use crate::backend::{Backend, Batch, BatchItem, BlockSlot, Row};
+use crate::backend::Backend;
+use crate::backend::Batch;
+use crate::backend::BatchItem;
+use crate::backend::BlockSlot;
+use crate::backend::Row;
 
 /// Feeds `tokens` in chunks of `chunk`, starting at position `start`; returns the logits after the last one.
 fn feed(backend: &mut impl Backend, blocks: &[BlockSlot], tokens: &[TokenId], start: usize, chunk: usize) -> Vec<f32> {

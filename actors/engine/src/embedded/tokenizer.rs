@@ -3,7 +3,8 @@
 //! Called by the GGUF loader; pure. Never: guesses. A pre-tokenizer or model kind that is not known is refused by
 //! name, because a nearly right tokenizer gives answers that are nearly right.
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 use starling_ids::TokenId;
 
 use super::gguf::Gguf;

@@ -3,12 +3,14 @@
 //! Called by the loader with a [`Tensors`]: GGUF and Hugging Face folders name and order tensors differently, the
 //! rest is the same. Never: keeps a reference into the file.
 
-use super::{
-    compute::Turn,
-    config::LlamaConfig,
-    quant::dequantized_row,
-    repack::{Arena, Matrix, PANEL_ROWS, Packer, Source},
-};
+use super::compute::Turn;
+use super::config::LlamaConfig;
+use super::quant::dequantized_row;
+use super::repack::Arena;
+use super::repack::Matrix;
+use super::repack::PANEL_ROWS;
+use super::repack::Packer;
+use super::repack::Source;
 
 /// The tensors of a model by the part they play.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

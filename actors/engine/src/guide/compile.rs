@@ -6,27 +6,34 @@
 //! Bounds: [`KEPT_MAX`] compiled guides with [`KEPT_BYTES_MAX`] of text, the one used longest ago goes; one is compiled at a time and
 //! [`WAITING_MAX`] wait, within [`limits`]: a second at worst, mostly milliseconds; a mask within 60 ms at worst, mostly 50 µs.
 
-use std::{
-    fmt,
-    panic::AssertUnwindSafe,
-    sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
-        atomic::{AtomicUsize, Ordering},
-    },
-    thread,
-};
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::OnceLock;
+use std::sync::PoisonError;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::thread;
 
-use llguidance::{
-    Matcher, ParserFactory,
-    api::ParserLimits,
-    panic_utils::catch_unwind,
-    token_bytes_from_tokenizer_json,
-    toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie},
-};
+use llguidance::Matcher;
+use llguidance::ParserFactory;
+use llguidance::api::ParserLimits;
+use llguidance::panic_utils::catch_unwind;
+use llguidance::token_bytes_from_tokenizer_json;
+use llguidance::toktrie::ApproximateTokEnv;
+use llguidance::toktrie::TokEnv;
+use llguidance::toktrie::TokRxInfo;
+use llguidance::toktrie::TokTrie;
 use starling_ids::TokenId;
 
-use super::{Course, Guide, GuideError, grammar};
-use crate::{bundle::TokenizerBundle, contract::ModelCard};
+use super::Course;
+use super::Guide;
+use super::GuideError;
+use super::grammar;
+use crate::bundle::TokenizerBundle;
+use crate::contract::ModelCard;
 
 const KEPT_MAX: usize = 32;
 /// Callers that may wait for the compiler; a thread each.

@@ -4,15 +4,16 @@
 //! expressions for all answers that follow it, up to a bound; when that is reached, or another answer broke it, it is forgotten and
 //! the answer is followed again from its beginning. Never: chooses.
 
-use std::{fmt, sync::Arc};
+use std::fmt;
+use std::sync::Arc;
 
-use llguidance::{Matcher, toktrie::SimpleVob};
+use llguidance::Matcher;
+use llguidance::toktrie::SimpleVob;
 use starling_ids::TokenId;
 
-use super::{
-    GuideError,
-    compile::{Compiled, reason},
-};
+use super::GuideError;
+use super::compile::Compiled;
+use super::compile::reason;
 
 /// An answer of an engine that computes nothing begins to bring things to an end after so many tokens.
 const TALK: usize = 48;

@@ -5,9 +5,11 @@
 use std::fmt::Write;
 
 use llguidance::api::TopLevelGrammar;
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 
-use super::{Guide, GuideError};
+use super::Guide;
+use super::GuideError;
 
 /// White space between the parts of JSON: a space, or a new line and its indentation. Models that may write any white space
 /// sometimes write nothing else.

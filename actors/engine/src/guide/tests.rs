@@ -1,14 +1,15 @@
 //! Guides over a vocabulary of single bytes: whatever a model would choose, the answer has its form.
 
 use proptest::prelude::*;
-use serde_json::{Map, Value, json};
+use serde_json::Map;
+use serde_json::Value;
+use serde_json::json;
 use starling_ids::TokenId;
 
 use super::*;
-use crate::{
-    loader::LoadedModel,
-    simulated::{SimulatedModel, tests::options},
-};
+use crate::loader::LoadedModel;
+use crate::simulated::SimulatedModel;
+use crate::simulated::tests::options;
 
 /// The end token of the vocabulary; those of bytes are below it.
 const END: TokenId = 257;

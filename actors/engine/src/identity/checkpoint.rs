@@ -3,13 +3,16 @@
 //! Files are hashed with XXH3-128. Digests are cached by path, inode, size, mtime and ctime, as in Git's index. The
 //! ctime catches tools that preserve the mtime, such as `cp -p` and `rsync -t`.
 
-use std::{
-    fs::{self, File},
-    io::{self, Read},
-    os::unix::fs::MetadataExt,
-    path::{Path, PathBuf},
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::fs::File;
+use std::fs;
+use std::io::Read;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::Duration;
+use std::time::SystemTime;
+use std::time::UNIX_EPOCH;
 
 use twox_hash::XxHash3_128;
 

@@ -8,9 +8,11 @@ mod checkpoint;
 #[cfg(test)]
 mod tests;
 
-use std::{fmt, path::PathBuf};
+use std::fmt;
+use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_ids::ModelId;
 use starling_kv::hash::HashSeed;
 use twox_hash::XxHash3_128;

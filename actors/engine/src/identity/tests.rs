@@ -1,9 +1,9 @@
-use std::{
-    collections::BTreeSet,
-    fs::{self, File},
-    path::Path,
-    time::{Duration, SystemTime},
-};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+use std::time::SystemTime;
 
 use tempfile::TempDir;
 

@@ -7,7 +7,8 @@ use std::cmp::Ordering;
 
 use starling_ids::TokenId;
 
-use super::{draw::uniform, math};
+use super::draw::uniform;
+use super::math;
 use crate::contract::SamplingParams;
 
 /// Below this the choice is greedy: the division would only overflow.

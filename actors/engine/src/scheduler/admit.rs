@@ -2,9 +2,14 @@
 //!
 //! Called by the planner at the end of a plan. Never: preempts for a newcomer, computes a block twice at once.
 
-use starling_kv::pool::{BlockSlot, BlockState};
+use starling_kv::pool::BlockSlot;
+use starling_kv::pool::BlockState;
 
-use super::{Below, Plan, Scheduler, sequence::Rank, sequence::Sequence};
+use super::Below;
+use super::Plan;
+use super::Scheduler;
+use super::sequence::Rank;
+use super::sequence::Sequence;
 
 /// What became of one that waits.
 #[derive(Debug, PartialEq, Eq)]

@@ -4,10 +4,15 @@
 //! Never: makes a block known before it is computed, or keeps one of a sequence that failed.
 
 use starling_ids::TokenId;
-use starling_kv::pool::{BlockKey, Filled};
+use starling_kv::pool::BlockKey;
+use starling_kv::pool::Filled;
 
-use super::{Plan, PlanItem, Scheduler, Sequence};
-use crate::contract::{FinishReason, SequenceId};
+use super::Plan;
+use super::PlanItem;
+use super::Scheduler;
+use super::Sequence;
+use crate::contract::FinishReason;
+use crate::contract::SequenceId;
 
 /// What became of an item's logits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

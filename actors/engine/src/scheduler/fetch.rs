@@ -7,13 +7,16 @@
 
 use std::time::Duration;
 
-use starling_ids::{BlockHash, TokenId};
-use starling_kv::{
-    pool::BlockSlot,
-    tier::{Ticket, Worth},
-};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
+use starling_kv::pool::BlockSlot;
+use starling_kv::tier::Ticket;
+use starling_kv::tier::Worth;
 
-use super::{Plan, Scheduler, admit::matchable_blocks, sequence::Rank};
+use super::Plan;
+use super::Scheduler;
+use super::admit::matchable_blocks;
+use super::sequence::Rank;
 
 /// What lies below the device, as far as admission must know.
 pub trait Below {

@@ -3,11 +3,13 @@
 //! Called by the engine between steps. Never: lends a block that is not ready, nor takes more than half of the pool for
 //! all transfers together, so that sequences of this engine can always go on once a lease is over.
 
-use starling_ids::{BlockHash, TokenId};
-use starling_kv::{
-    hash::{HashSeed, block_hashes},
-    pool::{BlockKey, BlockSlot, Filled},
-};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
+use starling_kv::hash::HashSeed;
+use starling_kv::hash::block_hashes;
+use starling_kv::pool::BlockKey;
+use starling_kv::pool::BlockSlot;
+use starling_kv::pool::Filled;
 
 use super::Scheduler;
 

@@ -9,8 +9,12 @@
 use starling_ids::TokenId;
 use starling_kv::pool::BlockSlot;
 
-use super::{Scheduler, Sequence, sequence::Rank};
-use crate::contract::{SequenceId, SequenceRequest, SubmitError};
+use super::Scheduler;
+use super::Sequence;
+use super::sequence::Rank;
+use crate::contract::SequenceId;
+use crate::contract::SequenceRequest;
+use crate::contract::SubmitError;
 
 /// A sequence that has left.
 #[derive(Debug, Clone, PartialEq, Eq)]

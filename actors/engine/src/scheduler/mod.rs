@@ -18,19 +18,33 @@ mod sequence;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::HashMap;
 
-use starling_ids::{BlockHash, TokenId};
-use starling_kv::{pool::BlockPool, tier::Ticket};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
+use starling_kv::pool::BlockPool;
+use starling_kv::tier::Ticket;
 
-pub use commit::{Advance, Outcome};
-pub use fetch::{Awaited, Below, Fetch};
+pub use commit::Advance;
+pub use commit::Outcome;
+pub use fetch::Awaited;
+pub use fetch::Below;
+pub use fetch::Fetch;
 pub use guests::Adoption;
-pub use handover::{Carried, HandedOver};
-pub use plan::{Plan, PlanItem};
+pub use handover::Carried;
+pub use handover::HandedOver;
+pub use plan::Plan;
+pub use plan::PlanItem;
 pub use sequence::Sequence;
 
-use crate::contract::{Capabilities, EngineLimits, EngineLoad, SequenceId, SequenceRequest, SubmitError};
+use crate::contract::Capabilities;
+use crate::contract::EngineLimits;
+use crate::contract::EngineLoad;
+use crate::contract::SequenceId;
+use crate::contract::SequenceRequest;
+use crate::contract::SubmitError;
 use fetch::Fetching;
 use sequence::Rank;
 

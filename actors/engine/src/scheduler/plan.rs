@@ -3,7 +3,10 @@
 //! Called once before each computation. Never: leaves two items that write one block, or an item whose sequence
 //! lost its blocks to another one later in the same plan.
 
-use super::{Below, Fetch, Scheduler, sequence::Rank};
+use super::Below;
+use super::Fetch;
+use super::Scheduler;
+use super::sequence::Rank;
 use crate::contract::SequenceId;
 
 /// A run of tokens of one sequence.

@@ -2,10 +2,14 @@
 //!
 //! Called by the scheduler alone. Never: touches the pool.
 
-use starling_ids::{BlockHash, TokenId};
-use starling_kv::{hash::BlockHasher, pool::BlockSlot};
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
+use starling_kv::hash::BlockHasher;
+use starling_kv::pool::BlockSlot;
 
-use crate::contract::{SequenceId, SequenceRequest, StopParams};
+use crate::contract::SequenceId;
+use crate::contract::SequenceRequest;
+use crate::contract::StopParams;
 
 /// Who goes first: priority, then arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

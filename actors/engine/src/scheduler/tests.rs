@@ -1,13 +1,21 @@
 //! The scheduler without a model: a memory of prefix digests stands for the KV cache, so that a wrong block, a block
 //! read before it was written and a wrong prefix all show as a wrong token.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use proptest::prelude::*;
-use starling_kv::{hash::HashSeed, pool::BlockSlot, tier::Worth};
+use starling_kv::hash::HashSeed;
+use starling_kv::pool::BlockSlot;
+use starling_kv::tier::Worth;
 
 use super::*;
-use crate::contract::{EngineLimits, FinishReason, ModelCard, SamplingParams, StopParams};
+use crate::contract::EngineLimits;
+use crate::contract::FinishReason;
+use crate::contract::ModelCard;
+use crate::contract::SamplingParams;
+use crate::contract::StopParams;
 
 mod handover;
 

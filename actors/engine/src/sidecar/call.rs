@@ -9,12 +9,16 @@ use serde_json::Value;
 use starling_ids::Metric;
 use tokio::time::timeout;
 
-use super::{
-    dialect::{Chunk, End, message},
-    http::{Answer, Failure},
-    io::{Launch, News, Outlet, Shared},
-    sse::Events,
-};
+use super::dialect::Chunk;
+use super::dialect::End;
+use super::dialect::message;
+use super::http::Answer;
+use super::http::Failure;
+use super::io::Launch;
+use super::io::News;
+use super::io::Outlet;
+use super::io::Shared;
+use super::sse::Events;
 use crate::contract::SequenceFault;
 
 /// Timeout for reading the body of an error response.

@@ -3,16 +3,14 @@
 //! No engine API reports a weight digest. The identity therefore combines `--model` (its hub commit, or else its
 //! content digest) with the model path that the engine reports each time it connects.
 
-use std::{
-    path::{Path, PathBuf},
-    time::SystemTime,
-};
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::SystemTime;
 
-use crate::{
-    hub,
-    identity::{Checkpoint, IdentityOptions},
-    loader::LoadError,
-};
+use crate::hub;
+use crate::identity::Checkpoint;
+use crate::identity::IdentityOptions;
+use crate::loader::LoadError;
 
 /// The local files that stand for an external engine's checkpoint.
 #[derive(Debug, Clone)]

@@ -4,33 +4,56 @@
 //! priorities first, since servers differ in what they make of a priority. Bounds: `sequences_max` calls, `waiting_max` sequences
 //! behind them. Never: exports, imports or clears blocks, which are the server's.
 
-use std::{
-    collections::{BTreeMap, HashMap},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_ids::{BlockHash, Metric};
-use starling_kv::{events::KvEvent, hash::block_hashes, tier::TierInventory};
-use tokio::sync::{Notify, oneshot};
+use starling_ids::BlockHash;
+use starling_ids::Metric;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::block_hashes;
+use starling_kv::tier::TierInventory;
+use tokio::sync::Notify;
+use tokio::sync::oneshot;
 
-use super::{
-    BLOCK_TOKENS, Dialect, SidecarModel,
-    dialect::{self, Chunk, Setting},
-    flight::Flight,
-    gauges::ServerLoad,
-    inventory::Inventory,
-    io::{Facts, Io, Launch, News, Shared},
-    watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction},
-    words::Words,
-};
-use crate::contract::{
-    Capabilities, Engine, EngineError, EngineLoad, ExportedBlock, FinishReason, Measured, SamplingParams,
-    SequenceDelta, SequenceFault, SequenceId, SequenceRequest, StepOutput, StopParams, SubmitError, Waker,
-};
+use super::BLOCK_TOKENS;
+use super::Dialect;
+use super::SidecarModel;
+use super::dialect::Chunk;
+use super::dialect::Setting;
+use super::dialect;
+use super::flight::Flight;
+use super::gauges::ServerLoad;
+use super::inventory::Inventory;
+use super::io::Facts;
+use super::io::Io;
+use super::io::Launch;
+use super::io::News;
+use super::io::Shared;
+use super::watchdog::PROBE_ID;
+use super::watchdog::ServerWatchdog;
+use super::watchdog::WatchdogAction;
+use super::words::Words;
+use crate::contract::Capabilities;
+use crate::contract::Engine;
+use crate::contract::EngineError;
+use crate::contract::EngineLoad;
+use crate::contract::ExportedBlock;
+use crate::contract::FinishReason;
+use crate::contract::Measured;
+use crate::contract::SamplingParams;
+use crate::contract::SequenceDelta;
+use crate::contract::SequenceFault;
+use crate::contract::SequenceId;
+use crate::contract::SequenceRequest;
+use crate::contract::StepOutput;
+use crate::contract::StopParams;
+use crate::contract::SubmitError;
+use crate::contract::Waker;
 
 /// Output tokens of a probe request: enough to exercise both prefill and decode.
 const PROBE_TOKENS: u32 = 4;

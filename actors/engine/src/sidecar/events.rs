@@ -5,25 +5,35 @@
 //! or when that cannot close it, everything is forgotten, which costs a router's expectation and never a wrong one.
 //! Bounds: [`BLOCKS_MAX`] blocks of the server; those of the feed and of the wire. Never: gives up.
 
-use std::{fmt, str::FromStr, sync::Arc, time::Duration};
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use starling_ids::Metric;
-use starling_kv::{
-    adapt::{Adapter, Arrival, BlockTokensDiffer, Feed, Step, decode},
-    events::KvEvent,
-    index::Tier,
-};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::{Instant, sleep, timeout},
-};
+use starling_kv::adapt::Adapter;
+use starling_kv::adapt::Arrival;
+use starling_kv::adapt::BlockTokensDiffer;
+use starling_kv::adapt::Feed;
+use starling_kv::adapt::Step;
+use starling_kv::adapt::decode;
+use starling_kv::events::KvEvent;
+use starling_kv::index::Tier;
+use tokio::io::AsyncReadExt;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::Instant;
+use tokio::time::sleep;
+use tokio::time::timeout;
 
-use super::{
-    dialect::seed_of,
-    io::{News, Outlet, Shared},
-    zmtp::{self, Decoder, Item, Kind},
-};
+use super::dialect::seed_of;
+use super::io::News;
+use super::io::Outlet;
+use super::io::Shared;
+use super::zmtp::Decoder;
+use super::zmtp::Item;
+use super::zmtp::Kind;
+use super::zmtp;
 
 /// Blocks of the server that are known at once.
 const BLOCKS_MAX: usize = 1 << 20;

@@ -7,11 +7,14 @@ use std::time::Instant;
 
 use starling_ids::TokenId;
 
-use super::dialect::{Chunk, End};
-use crate::{
-    contract::{FinishReason, SampledToken, SequenceDelta, SequenceFault, SequenceRequest},
-    stall::StallTimer,
-};
+use super::dialect::Chunk;
+use super::dialect::End;
+use crate::contract::FinishReason;
+use crate::contract::SampledToken;
+use crate::contract::SequenceDelta;
+use crate::contract::SequenceFault;
+use crate::contract::SequenceRequest;
+use crate::stall::StallTimer;
 
 /// See the module.
 #[derive(Debug)]

@@ -4,20 +4,23 @@
 //! [`FAILURES_MAX`] looks in a row. When it comes up it is asked what it calls its model, how long a prompt may be, and how it cuts
 //! a text: one with another tokenizer than the model's own is not used. Never: gives up.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::Value;
-use starling_ids::{Metric, TokenId};
+use starling_ids::Metric;
+use starling_ids::TokenId;
 use tokio::time::timeout;
 
-use super::{
-    Dialect,
-    dialect::tokenize,
-    gauges,
-    http::Failure,
-    io::{Facts, News, Outlet, Shared},
-    words::PROBE,
-};
+use super::Dialect;
+use super::dialect::tokenize;
+use super::gauges;
+use super::http::Failure;
+use super::io::Facts;
+use super::io::News;
+use super::io::Outlet;
+use super::io::Shared;
+use super::words::PROBE;
 
 /// Between two looks.
 const EVERY: Duration = Duration::from_secs(1);

@@ -3,10 +3,13 @@
 //! Called by the engine: for subscribers' inventories, for digests, and to guess how much of a prompt is cached.
 //! Bounds: those of the adapter that makes the events.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
+use std::collections::HashSet;
 
 use starling_ids::BlockHash;
-use starling_kv::{events::KvEvent, index::Tier, tier::TierInventory};
+use starling_kv::events::KvEvent;
+use starling_kv::index::Tier;
+use starling_kv::tier::TierInventory;
 
 type Parents = HashMap<BlockHash, Option<BlockHash>>;
 

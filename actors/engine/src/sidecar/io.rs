@@ -3,31 +3,33 @@
 //! Owned by the engine; dropping [`Io`] ends the thread, its tasks and their connections. Tasks wait when [`NEWS_MAX`] pieces of
 //! news are unread, and servers with them. Bounds: [`LAUNCHES_MAX`] calls on their way to it; the engine's limit on sequences.
 
-use std::{
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
-    },
-    thread::JoinHandle,
-};
+use std::sync::Arc;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering;
+use std::thread::JoinHandle;
 
-use starling_kv::{events::KvEvent, hash::HashSeed};
-use tokio::{
-    sync::{Notify, mpsc, oneshot},
-    task::JoinSet,
-};
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use tokio::sync::Notify;
+use tokio::sync::mpsc;
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
-use super::{
-    Dialect, ServerOptions, call,
-    checkpoint::CheckpointSource,
-    dialect::{Call, Chunk, Reader},
-    events,
-    gauges::ServerLoad,
-    health,
-    http::Server,
-    words::Words,
-};
-use crate::contract::{SequenceId, Waker};
+use super::Dialect;
+use super::ServerOptions;
+use super::call;
+use super::checkpoint::CheckpointSource;
+use super::dialect::Call;
+use super::dialect::Chunk;
+use super::dialect::Reader;
+use super::events;
+use super::gauges::ServerLoad;
+use super::health;
+use super::http::Server;
+use super::words::Words;
+use crate::contract::SequenceId;
+use crate::contract::Waker;
 
 /// News that nobody has read.
 const NEWS_MAX: usize = 4_096;

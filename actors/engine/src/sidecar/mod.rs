@@ -26,24 +26,31 @@ mod watchdog;
 mod words;
 mod zmtp;
 
-use std::{
-    fmt,
-    path::PathBuf,
-    str::FromStr,
-    sync::{Arc, atomic::AtomicBool},
-};
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
-use self::{checkpoint::CheckpointSource, engine::SidecarEngine, http::Server, words::Words};
-use crate::{
-    bundle::TokenizerBundle,
-    contract::{Capabilities, Engine, EngineLimits, ModelCard},
-    embedded,
-    identity::KvIdentity,
-    loader::{LoadError, LoadedModel, ModelOptions, Progress},
-    stall::StallConfig,
-};
+use self::checkpoint::CheckpointSource;
+use self::engine::SidecarEngine;
+use self::http::Server;
+use self::words::Words;
+use crate::bundle::TokenizerBundle;
+use crate::contract::Capabilities;
+use crate::contract::Engine;
+use crate::contract::EngineLimits;
+use crate::contract::ModelCard;
+use crate::embedded;
+use crate::identity::KvIdentity;
+use crate::loader::LoadError;
+use crate::loader::LoadedModel;
+use crate::loader::ModelOptions;
+use crate::loader::Progress;
+use crate::stall::StallConfig;
 
-pub use events::{Endpoint, EndpointError};
+pub use events::Endpoint;
+pub use events::EndpointError;
 pub use http::UrlError;
 
 /// Tokens of our blocks; the server's own may be any multiple or part of that.

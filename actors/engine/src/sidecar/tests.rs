@@ -1,36 +1,43 @@
 //! A sidecar in front of a server that speaks each dialect, and is wrong in every way that servers are.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    sync::mpsc::{Receiver, sync_channel},
-    time::{Duration, Instant},
-};
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::sync::mpsc::Receiver;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
+use std::time::Instant;
 
 use serde_json::json;
 use starling_ids::TokenId;
-use starling_kv::{
-    adapt::{Adapter, decode},
-    events::KvEvent,
-    hash::{HashSeed, block_hashes},
-    index::Tier,
-    tier::TierInventory,
-};
+use starling_kv::adapt::Adapter;
+use starling_kv::adapt::decode;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::hash::block_hashes;
+use starling_kv::index::Tier;
+use starling_kv::tier::TierInventory;
 
 use super::*;
-use crate::{
-    contract::{
-        FinishReason, SamplingParams, SequenceDelta, SequenceFault, SequenceId, SequenceRequest, StopParams,
-        SubmitError,
-    },
-    guide::Guide,
-    loader::{Activations, EngineKind, KernelChoice},
-    simulated::SimulatedModel,
-};
+use crate::contract::FinishReason;
+use crate::contract::SamplingParams;
+use crate::contract::SequenceDelta;
+use crate::contract::SequenceFault;
+use crate::contract::SequenceId;
+use crate::contract::SequenceRequest;
+use crate::contract::StopParams;
+use crate::contract::SubmitError;
+use crate::guide::Guide;
+use crate::loader::Activations;
+use crate::loader::EngineKind;
+use crate::loader::KernelChoice;
+use crate::simulated::SimulatedModel;
 
 #[path = "../../../../tests/system/foreign.rs"]
 mod foreign;
 
-use foreign::{Foreign, Wrong, answer};
+use foreign::Foreign;
+use foreign::Wrong;
+use foreign::answer;
 
 /// Longest wait for any state.
 const PATIENCE: Duration = Duration::from_secs(30);

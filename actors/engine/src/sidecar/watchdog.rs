@@ -2,16 +2,16 @@
 //!
 //! A stalled server stays out of service until a probe request completes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use super::{
-    dialect::{Chunk, End},
-    flight::Flight,
-};
-use crate::{
-    contract::SequenceId,
-    stall::{CHECK_INTERVAL, StallConfig, StallTimer},
-};
+use super::dialect::Chunk;
+use super::dialect::End;
+use super::flight::Flight;
+use crate::contract::SequenceId;
+use crate::stall::CHECK_INTERVAL;
+use crate::stall::StallConfig;
+use crate::stall::StallTimer;
 
 /// The sequence ID reserved for probe requests.
 pub(super) const PROBE_ID: SequenceId = SequenceId(u64::MAX);

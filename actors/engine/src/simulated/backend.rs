@@ -8,14 +8,18 @@ use std::sync::Arc;
 
 use starling_kv::transport::Region;
 
-use super::{
-    text::{Language, State},
-    timing::{Timing, Work},
-};
-use crate::{
-    backend::{Backend, Batch, BatchItem, BlockSlot, Computed, KvMemory, Row},
-    contract::EngineError,
-};
+use super::text::Language;
+use super::text::State;
+use super::timing::Timing;
+use super::timing::Work;
+use crate::backend::Backend;
+use crate::backend::Batch;
+use crate::backend::BatchItem;
+use crate::backend::BlockSlot;
+use crate::backend::Computed;
+use crate::backend::KvMemory;
+use crate::backend::Row;
+use crate::contract::EngineError;
 
 /// See the module.
 #[derive(Debug)]

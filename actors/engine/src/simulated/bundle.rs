@@ -2,7 +2,9 @@
 //!
 //! Called when the simulated engine is loaded without a model file.
 
-use serde_json::{Map, Value, json};
+use serde_json::Map;
+use serde_json::Value;
+use serde_json::json;
 use starling_ids::TokenId;
 
 use crate::bundle::TokenizerBundle;

@@ -4,23 +4,33 @@
 //! worker's engine thread. It waits, which other engines never do: a fault that hangs is one that does not come back.
 //! Bounds: one fault at a time; a crash is one crash.
 
-use std::{
-    collections::HashMap,
-    fmt,
-    str::FromStr,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::Condvar;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use starling_ids::{BlockHash, TokenId};
+use serde::Deserialize;
+use serde::Serialize;
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 use starling_kv::events::KvEvent;
 use thiserror::Error;
 
-use crate::contract::{
-    Engine, EngineError, ExportedBlock, FinishReason, SampledToken, SequenceDelta, SequenceId, SequenceRequest,
-    StepOutput, SubmitError,
-};
+use crate::contract::Engine;
+use crate::contract::EngineError;
+use crate::contract::ExportedBlock;
+use crate::contract::FinishReason;
+use crate::contract::SampledToken;
+use crate::contract::SequenceDelta;
+use crate::contract::SequenceId;
+use crate::contract::SequenceRequest;
+use crate::contract::StepOutput;
+use crate::contract::SubmitError;
 
 /// How many times as long a step may be made to take.
 pub const SLOW_MAX: f64 = 1_000.0;
@@ -259,11 +269,11 @@ mod tests {
     use starling_ids::ModelId;
 
     use super::*;
-    use crate::{
-        contract::{SamplingParams, StopParams},
-        loader::{LoadedModel, ModelOptions},
-        simulated::SimulatedModel,
-    };
+    use crate::contract::SamplingParams;
+    use crate::contract::StopParams;
+    use crate::loader::LoadedModel;
+    use crate::loader::ModelOptions;
+    use crate::simulated::SimulatedModel;
 
     fn faulty() -> (Faulty, FaultSwitch, SimulatedModel) {
         let served_name = Some(ModelId::new("faulty").expect("name"));

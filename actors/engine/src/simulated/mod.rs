@@ -14,20 +14,32 @@ mod timing;
 
 use std::sync::Arc;
 
-use starling_ids::{ModelId, TokenId};
-use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
+use starling_ids::ModelId;
+use starling_ids::TokenId;
+use starling_kv::layout::KvDtype;
+use starling_kv::layout::KvLayout;
+use starling_kv::layout::KvOrder;
 
 pub use backend::SimBackend;
-pub use timing::{Curve, Polynomial, Terms, Timing, TimingError};
+pub use timing::Curve;
+pub use timing::Polynomial;
+pub use timing::Terms;
+pub use timing::Timing;
+pub use timing::TimingError;
 
-use crate::{
-    bundle::TokenizerBundle,
-    contract::{Capabilities, Engine, EngineLimits, ModelCard, SubmitError},
-    core::CoreEngine,
-    guide::{Guide, Guides},
-    identity::KvIdentity,
-    loader::{LoadError, LoadedModel, ModelOptions},
-};
+use crate::bundle::TokenizerBundle;
+use crate::contract::Capabilities;
+use crate::contract::Engine;
+use crate::contract::EngineLimits;
+use crate::contract::ModelCard;
+use crate::contract::SubmitError;
+use crate::core::CoreEngine;
+use crate::guide::Guide;
+use crate::guide::Guides;
+use crate::identity::KvIdentity;
+use crate::loader::LoadError;
+use crate::loader::LoadedModel;
+use crate::loader::ModelOptions;
 use text::Language;
 
 /// Tokens per block.

@@ -1,14 +1,19 @@
 //! The simulated engine through the engine contract: the same promises as with a real model.
 
-use std::{collections::HashMap, str::FromStr, time::Duration};
+use std::collections::HashMap;
+use std::str::FromStr;
+use std::time::Duration;
 
 use tokenizers::Tokenizer;
 
 use super::*;
-use crate::{
-    contract::{FinishReason, SamplingParams, SequenceId, SequenceRequest, StopParams, TokenLogprob},
-    loader::EngineKind,
-};
+use crate::contract::FinishReason;
+use crate::contract::SamplingParams;
+use crate::contract::SequenceId;
+use crate::contract::SequenceRequest;
+use crate::contract::StopParams;
+use crate::contract::TokenLogprob;
+use crate::loader::EngineKind;
 
 pub(crate) fn options() -> ModelOptions {
     ModelOptions {

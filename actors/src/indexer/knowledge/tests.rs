@@ -1,10 +1,9 @@
 use starling_engine::EngineLoad;
 use starling_ids::NodeId;
-use starling_kv::{
-    events::KvEvent,
-    hash::BucketDigests,
-    index::{Cache, Tier},
-};
+use starling_kv::events::KvEvent;
+use starling_kv::hash::BucketDigests;
+use starling_kv::index::Cache;
+use starling_kv::index::Tier;
 
 use super::*;
 

@@ -2,12 +2,21 @@
 
 use std::time::Duration;
 
-use starling_ids::{Incarnation, NodeId, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
 
-use crate::{
-    plan::{Action, Fleet, Mode, Observation, Outlook, Plan, Rules, Seen, WorkerSeen},
-    route::{rates::Rates, split::Role},
-};
+use crate::plan::Action;
+use crate::plan::Fleet;
+use crate::plan::Mode;
+use crate::plan::Observation;
+use crate::plan::Outlook;
+use crate::plan::Plan;
+use crate::plan::Rules;
+use crate::plan::Seen;
+use crate::plan::WorkerSeen;
+use crate::route::rates::Rates;
+use crate::route::split::Role;
 
 /// Parts of an interval that are reckoned one by one.
 const PARTS: u32 = 20;

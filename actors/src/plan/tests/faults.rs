@@ -1,14 +1,22 @@
 //! What goes wrong around a planner: nothing is known, what it begins fails, others change things too.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use starling_ids::NodeId;
 
-use super::cluster::{Cluster, Load, worker_seen};
-use crate::{
-    plan::{Action, Baseline, Fleet, Mode, Plan, Raw, Rules, Seen},
-    route::split::Role,
-};
+use super::cluster::Cluster;
+use super::cluster::Load;
+use super::cluster::worker_seen;
+use crate::plan::Action;
+use crate::plan::Baseline;
+use crate::plan::Fleet;
+use crate::plan::Mode;
+use crate::plan::Plan;
+use crate::plan::Raw;
+use crate::plan::Rules;
+use crate::plan::Seen;
+use crate::route::split::Role;
 
 const BUSY: Load = Load { rate: 30.0, prompt: 500.0, answer: 50.0 };
 const IDLE: Load = Load { rate: 0.0, prompt: 500.0, answer: 50.0 };

@@ -2,10 +2,15 @@
 
 use std::time::Duration;
 
-use proptest::{prelude::*, test_runner::RngSeed};
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 
-use super::cluster::{Cluster, Load};
-use crate::plan::{Action, Fleet, Rules, predict::PredictorKind};
+use super::cluster::Cluster;
+use super::cluster::Load;
+use crate::plan::Action;
+use crate::plan::Fleet;
+use crate::plan::Rules;
+use crate::plan::predict::PredictorKind;
 
 const BOTH: Fleet = Fleet { both: 2, prefill: 0, decode: 0 };
 

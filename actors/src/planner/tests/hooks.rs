@@ -1,14 +1,20 @@
 //! Programs that start and stop workers: what they get, and what is made of how they end.
 
-use std::{os::unix::fs::PermissionsExt, path::PathBuf, time::Duration};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::time::Duration;
 
 use starling_ids::WorkerId;
 
-use crate::{
-    plan::{Action, Decision, Fleet, Observation, Seen, WorkerSeen},
-    planner::hook::{Hook, Order},
-    route::split::Role,
-};
+use crate::plan::Action;
+use crate::plan::Decision;
+use crate::plan::Fleet;
+use crate::plan::Observation;
+use crate::plan::Seen;
+use crate::plan::WorkerSeen;
+use crate::planner::hook::Hook;
+use crate::planner::hook::Order;
+use crate::route::split::Role;
 
 /// A script in a folder.
 fn script(dir: &tempfile::TempDir, body: &str) -> PathBuf {

@@ -3,9 +3,16 @@
 //! Called by the client before and after each request of a tenant with a budget. Pure. Bounds: [`TENANTS_MAX`] tenants;
 //! the one used longest ago makes way, with what it had leased.
 
-use std::{collections::HashMap, time::Duration};
+use std::collections::HashMap;
+use std::time::Duration;
 
-use super::{Bucket, LEASE, Lease, LeaseAsk, OVERDRAFT_S, Standing, burst};
+use super::Bucket;
+use super::LEASE;
+use super::Lease;
+use super::LeaseAsk;
+use super::OVERDRAFT_S;
+use super::Standing;
+use super::burst;
 
 /// Tenants remembered.
 pub const TENANTS_MAX: usize = 16_384;

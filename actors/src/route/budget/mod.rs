@@ -24,9 +24,11 @@ pub mod owner;
 #[cfg(test)]
 mod tests;
 
-use std::{hash::Hasher, time::Duration};
+use std::hash::Hasher;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_ids::NodeId;
 use twox_hash::XxHash3_64;
 

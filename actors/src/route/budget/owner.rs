@@ -2,9 +2,12 @@
 //!
 //! Called by a router node for every [`LeaseAsk`]. Pure. Bounds: [`TENANTS_MAX`] tenants; the one asked for longest ago makes way.
 
-use std::{collections::HashMap, time::Duration};
+use std::collections::HashMap;
+use std::time::Duration;
 
-use super::{Bucket, Lease, LeaseAsk};
+use super::Bucket;
+use super::Lease;
+use super::LeaseAsk;
 
 /// Tenants remembered. One that comes back starts with a full bucket, as it would have by then.
 pub const TENANTS_MAX: usize = 16_384;

@@ -6,12 +6,15 @@ use proptest::prelude::*;
 
 use starling_ids::NodeId;
 
-use super::{
-    BURST_S, LEASE, Lease, LeaseAsk,
-    lessee::{Lessee, OutputLimit, Spend},
-    owner::Owner,
-    owners,
-};
+use super::BURST_S;
+use super::LEASE;
+use super::Lease;
+use super::LeaseAsk;
+use super::lessee::Lessee;
+use super::lessee::OutputLimit;
+use super::lessee::Spend;
+use super::owner::Owner;
+use super::owners;
 
 /// A well mixed number of two others (the finalizer of SplitMix64).
 fn mix(seed: u64, number: u64) -> u64 {

@@ -1,6 +1,8 @@
 use std::sync::Arc;
 
-use starling_cluster::discovery::{Lifecycle, NodeRecord, NodeState};
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::discovery::NodeRecord;
+use starling_cluster::discovery::NodeState;
 use starling_kv::hash::HashSeed;
 
 use super::*;

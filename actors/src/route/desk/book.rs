@@ -3,21 +3,28 @@
 //! Called by [`super::Desk`]'s own choice and by the shard as requests get on. A reservation is counted once: here until its
 //! worker's account covers it, there afterwards. Bounds: one entry per reservation held.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_ids::{Incarnation, RequestId, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
 
-use super::{
-    super::{
-        ask::missing,
-        below::Below,
-        fleet::{Heard, Slot, Standing},
-        policy::{Choice, Question, by_its_account},
-        rebalance::{Pace, Shift},
-        split::Source,
-    },
-    Ask, Decision, Desk, Ticket,
-};
+use super::super::ask::missing;
+use super::super::below::Below;
+use super::super::fleet::Heard;
+use super::super::fleet::Slot;
+use super::super::fleet::Standing;
+use super::super::policy::Choice;
+use super::super::policy::Question;
+use super::super::policy::by_its_account;
+use super::super::rebalance::Pace;
+use super::super::rebalance::Shift;
+use super::super::split::Source;
+use super::Ask;
+use super::Decision;
+use super::Desk;
+use super::Ticket;
 use crate::generate::KvSource;
 
 /// How long a request runs at least before it is asked to go elsewhere, again or for the first time.

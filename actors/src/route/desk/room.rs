@@ -5,17 +5,17 @@
 use std::time::Duration;
 
 use starling_ids::WorkerId;
-use starling_kv::index::{Holder, Overlap};
+use starling_kv::index::Holder;
+use starling_kv::index::Overlap;
 
-use super::{
-    super::{
-        below::Below,
-        fleet::Slot,
-        policy::Question,
-        queue::rooms::{HeldBack, best_effort_limit},
-    },
-    Ask, Desk, Ticket,
-};
+use super::super::below::Below;
+use super::super::fleet::Slot;
+use super::super::policy::Question;
+use super::super::queue::rooms::HeldBack;
+use super::super::queue::rooms::best_effort_limit;
+use super::Ask;
+use super::Desk;
+use super::Ticket;
 
 /// Who would take requests of one kind now: of those that may have them, how many KV blocks each would take; see
 /// [`Desk::takers`]. Worked out once, as all workers are gone through for it.
@@ -171,17 +171,18 @@ fn least(question: &Question<'_>, left: &[f64]) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use starling_ids::{Incarnation, NodeId};
+    use starling_ids::Incarnation;
+    use starling_ids::NodeId;
 
     use super::*;
-    use crate::route::{
-        below::TierRates,
-        fleet::{Heard, Places, Standing},
-        policy::PolicyConfig,
-        queue::rooms::Rooms,
-        rates::Rates,
-        split::Role,
-    };
+    use crate::route::below::TierRates;
+    use crate::route::fleet::Heard;
+    use crate::route::fleet::Places;
+    use crate::route::fleet::Standing;
+    use crate::route::policy::PolicyConfig;
+    use crate::route::queue::rooms::Rooms;
+    use crate::route::rates::Rates;
+    use crate::route::split::Role;
 
     const NOW: Duration = Duration::from_secs(9);
 

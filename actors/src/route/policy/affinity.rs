@@ -4,7 +4,10 @@ use std::hash::Hasher;
 
 use twox_hash::XxHash3_64;
 
-use super::{Question, Scorer, first_block, mix};
+use super::Question;
+use super::Scorer;
+use super::first_block;
+use super::mix;
 use crate::route::fleet::Slot;
 
 /// A worker with so many requests is not overloaded, however idle the others are.

@@ -11,15 +11,48 @@
 //!
 //! Called by the program's configuration, which makes a [`Table`] of a file. Pure.
 
-use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use super::{
-    Adapted, AnyOf, Cost, Dynamo, DynamoWeights, Excluded, Fairest, Far, Fill, Filter, KvCapacityFilter, KvUse,
-    LeastLoaded, Lowest, Missing, Needed, Params, Picker, Pinned, Policy, PolicyError, PrefixHash, Revised, Scorer,
-    Selected, Session, Softmin, Table, Tainted, Topology, Turns, TwoDraws, Value, params::list,
-};
+use super::Adapted;
+use super::AnyOf;
+use super::Cost;
+use super::Dynamo;
+use super::DynamoWeights;
+use super::Excluded;
+use super::Fairest;
+use super::Far;
+use super::Fill;
+use super::Filter;
+use super::KvCapacityFilter;
+use super::KvUse;
+use super::LeastLoaded;
+use super::Lowest;
+use super::Missing;
+use super::Needed;
+use super::Params;
+use super::Picker;
+use super::Pinned;
+use super::Policy;
+use super::PolicyError;
+use super::PrefixHash;
+use super::Revised;
+use super::Scorer;
+use super::Selected;
+use super::Session;
+use super::Softmin;
+use super::Table;
+use super::Tainted;
+use super::Topology;
+use super::Turns;
+use super::TwoDraws;
+use super::Value;
+use super::params::list;
 
 /// The presets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]

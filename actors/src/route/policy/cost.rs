@@ -4,12 +4,17 @@
 //! hit, a queue, a slow machine and a full cache weigh against each other by what they do to somebody's clock. What many
 //! workers hold of the prompt is not held against those that lack it: see [`super::shared`].
 
-use super::{Params, PolicyError, Question, Scorer, shared::Shared};
-use crate::route::{
-    columns::{Columns, Worker, larger},
-    desk::Ask,
-    fleet::{Fleet, Slot},
-};
+use super::Params;
+use super::PolicyError;
+use super::Question;
+use super::Scorer;
+use super::shared::Shared;
+use crate::route::columns::Columns;
+use crate::route::columns::Worker;
+use crate::route::columns::larger;
+use crate::route::desk::Ask;
+use crate::route::fleet::Fleet;
+use crate::route::fleet::Slot;
 
 /// Weight of what others lose: their tokens come later by this prefill, each of them.
 const HARM: f64 = 0.25;

@@ -14,10 +14,15 @@
 
 use std::collections::HashMap;
 
-use starling_ids::{BlockHash, RequestId};
+use starling_ids::BlockHash;
+use starling_ids::RequestId;
 
-use super::{Params, PolicyError, Question, Scorer};
-use crate::route::{desk::Ask, fleet::Slot};
+use super::Params;
+use super::PolicyError;
+use super::Question;
+use super::Scorer;
+use crate::route::desk::Ask;
+use crate::route::fleet::Slot;
 
 /// The constants, with Dynamo's defaults.
 #[derive(Debug, Clone, Copy, PartialEq)]

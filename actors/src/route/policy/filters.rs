@@ -4,8 +4,12 @@
 //! and [`Tainted`]. The other filters are enabled in the
 //! configuration. What depends on labels alone is judged once for each set of labels, not for each worker.
 
-use super::{Filter, Params, PolicyError, Question};
-use crate::route::{fleet::Slot, wishes::Selector};
+use super::Filter;
+use super::Params;
+use super::PolicyError;
+use super::Question;
+use crate::route::fleet::Slot;
+use crate::route::wishes::Selector;
 
 /// Workers that refused or failed this request already.
 #[derive(Debug, Clone, Copy, Default)]

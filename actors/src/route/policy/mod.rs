@@ -16,24 +16,50 @@ mod shared;
 
 use std::fmt::Debug;
 
-pub use config::{Custom, Part, PolicyConfig, PolicyName};
-pub use params::{Params, PolicyError, Table, Value};
-use starling_ids::{BlockHash, RequestId};
+pub use config::Custom;
+pub use config::Part;
+pub use config::PolicyConfig;
+pub use config::PolicyName;
+pub use params::Params;
+pub use params::PolicyError;
+pub use params::Table;
+pub use params::Value;
+use starling_ids::BlockHash;
+use starling_ids::RequestId;
 
-pub use affinity::{PrefixHash, Session};
+pub use affinity::PrefixHash;
+pub use affinity::Session;
 pub use cost::Cost;
 pub(super) use cost::by_its_account;
-pub use dynamo::{Dynamo, DynamoWeights};
-pub use filters::{Adapted, Excluded, KvCapacityFilter, Needed, Pinned, Revised, Selected, Tainted, Topology};
+pub use dynamo::Dynamo;
+pub use dynamo::DynamoWeights;
+pub use filters::Adapted;
+pub use filters::Excluded;
+pub use filters::KvCapacityFilter;
+pub use filters::Needed;
+pub use filters::Pinned;
+pub use filters::Revised;
+pub use filters::Selected;
+pub use filters::Tainted;
+pub use filters::Topology;
 use pickers::FEW;
-pub use pickers::{Fairest, Lowest, Softmin, TwoDraws};
-pub use plain::{AnyOf, Far, Fill, KvUse, LeastLoaded, Missing, Turns};
+pub use pickers::Fairest;
+pub use pickers::Lowest;
+pub use pickers::Softmin;
+pub use pickers::TwoDraws;
+pub use plain::AnyOf;
+pub use plain::Far;
+pub use plain::Fill;
+pub use plain::KvUse;
+pub use plain::LeastLoaded;
+pub use plain::Missing;
+pub use plain::Turns;
 
-use super::{
-    below::{Below, Load},
-    desk::Ask,
-    fleet::{Fleet, Slot},
-};
+use super::below::Below;
+use super::below::Load;
+use super::desk::Ask;
+use super::fleet::Fleet;
+use super::fleet::Slot;
 
 /// All that one choice is made from.
 #[derive(Debug, Clone, Copy)]

@@ -3,9 +3,11 @@
 //! Called by [`super::config`] and by constructors of parts. Pure. A key that nobody asked for is an error: a slip in a
 //! name must not leave a default in force.
 
-use std::{collections::BTreeMap, ops::RangeInclusive};
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use starling_cluster::near;
 use thiserror::Error;
 

@@ -1,6 +1,10 @@
 //! From costs to one worker.
 
-use super::{Params, Picker, PolicyError, Question, mix};
+use super::Params;
+use super::Picker;
+use super::PolicyError;
+use super::Question;
+use super::mix;
 use crate::route::fleet::Slot;
 
 /// Costs that are looked at together.

@@ -1,6 +1,12 @@
 //! Small parts: what is loaded, what is missing, what is far; in turn, at random.
 
-use super::{Params, Picker, PolicyError, Question, Scorer, filters, mix};
+use super::Params;
+use super::Picker;
+use super::PolicyError;
+use super::Question;
+use super::Scorer;
+use super::filters;
+use super::mix;
 use crate::route::fleet::Slot;
 
 /// `load`: sequences on a worker.

@@ -1,17 +1,24 @@
 //! Every preset on small fleets, and the traits on their own; what all these tests share.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_ids::{BlockHash, Incarnation, NodeId, RequestId, WorkerId};
+use starling_ids::BlockHash;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
 
 use super::*;
-use crate::route::{
-    desk::{Decision, Desk},
-    fleet::{Heard, Places, Standing},
-    rates::Rates,
-    receipt::Outcome,
-    wishes::{Labels, Wishes},
-};
+use crate::route::desk::Decision;
+use crate::route::desk::Desk;
+use crate::route::fleet::Heard;
+use crate::route::fleet::Places;
+use crate::route::fleet::Standing;
+use crate::route::rates::Rates;
+use crate::route::receipt::Outcome;
+use crate::route::wishes::Labels;
+use crate::route::wishes::Wishes;
 
 mod book;
 mod compose;

@@ -2,7 +2,8 @@
 //!
 //! Made by the router shard and by [`super::Queue`]. Pure data.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::rooms::HeldBack;
 use crate::route::desk::Hits;

@@ -7,13 +7,14 @@
 //! request at a time wins nothing. Called by [`super::Queue`]. Pure. Bounds: one entry per tenant that waits, and
 //! [`DEBTORS_MAX`] that do not.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    ops::Bound::{Excluded, Unbounded},
-    sync::Arc,
-};
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::ops::Bound::Excluded;
+use std::ops::Bound::Unbounded;
+use std::sync::Arc;
 
-use super::{Claim, Place};
+use super::Claim;
+use super::Place;
 
 /// Tenants remembered that wait for nothing and were served beyond the class's present account.
 const DEBTORS_MAX: usize = 4_096;

@@ -16,20 +16,27 @@ pub mod rooms;
 mod tests;
 pub mod turns;
 
-use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
 use drain::Drain;
-pub use entry::{Claim, Entry, Offered, Place, Reason, Refusal};
+pub use entry::Claim;
+pub use entry::Entry;
+pub use entry::Offered;
+pub use entry::Place;
+pub use entry::Reason;
+pub use entry::Refusal;
 use lane::Lane;
 pub use order::Order;
 use places::Holding;
-use rooms::{HeldBack, Rooms};
+use rooms::HeldBack;
+use rooms::Rooms;
 
 /// Every so many turns one goes to who has waited too long.
 pub const OVERDUE_TURN: u32 = 8;

@@ -8,9 +8,14 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use super::{Claim, Place, Queue, QueueConfig, class_of};
+use super::Claim;
+use super::Place;
+use super::Queue;
+use super::QueueConfig;
+use super::class_of;
 use crate::route::desk::Hits;
 
 /// Of those next in line, so many are looked at again before each turn.

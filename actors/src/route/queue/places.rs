@@ -3,9 +3,13 @@
 //! Called by [`super::Queue`] for each request that comes. Free places are for all; when there is none, the last of the lowest class
 //! makes way for a higher one, and the last of the tenant that holds most, by its weight, for one that holds less. Pure.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use super::{Claim, Place, Queue, Reason};
+use super::Claim;
+use super::Place;
+use super::Queue;
+use super::Reason;
 
 /// What one tenant holds in all classes.
 #[derive(Debug, Default)]

@@ -5,9 +5,11 @@
 //! it it would refuse, or keep the request waiting for KV blocks. Both are judged by the worker's report and by what was given to
 //! it since: live sequences pin blocks, prompts that wait or were sent will take theirs. Pure.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
-use crate::route::fleet::{Fleet, Slot};
+use crate::route::fleet::Fleet;
+use crate::route::fleet::Slot;
 
 /// See the module.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,16 +6,25 @@
 //! those that wish for taken workers, of [`KINDS_MAX`] kinds of a tenant and twice [`KINDS_ALL`] of all; a tenant beyond its bound is set
 //! aside and the others go on. As many are looked up as [`super::order`] says for each that goes.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_ids::{BlockHash, WorkerId};
-use starling_kv::index::{Holder, Overlap};
+use starling_ids::BlockHash;
+use starling_ids::WorkerId;
+use starling_kv::index::Holder;
+use starling_kv::index::Overlap;
 
-use super::{
-    Claim, Entry, Place, Queue,
-    order::{FRONT, MORE},
-};
-use crate::route::desk::{Ask, Decision, Desk, Takers};
+use super::Claim;
+use super::Entry;
+use super::Place;
+use super::Queue;
+use super::order::FRONT;
+use super::order::MORE;
+use crate::route::desk::Ask;
+use crate::route::desk::Decision;
+use crate::route::desk::Desk;
+use crate::route::desk::Takers;
 
 /// How long a request waits for a worker with KV blocks for all of its prompt.
 pub const KV_PATIENCE: Duration = Duration::from_secs(2);

@@ -5,14 +5,16 @@
 //! as deep as that pays: to the end of the device, of the host's memory or of the disk. Pure.
 //! Bounds: two holders by what is on the device and two by all tiers; [`LOOKED_AT`] workers instead of the chosen one.
 
-use super::{
-    super::{
-        below::{Below, Load, Reads},
-        fleet::Slot,
-        policy::{Cost, Question},
-    },
-    OVERHEAD_MS, SHORT_TOKENS, Source, usable,
-};
+use super::super::below::Below;
+use super::super::below::Load;
+use super::super::below::Reads;
+use super::super::fleet::Slot;
+use super::super::policy::Cost;
+use super::super::policy::Question;
+use super::OVERHEAD_MS;
+use super::SHORT_TOKENS;
+use super::Source;
+use super::usable;
 
 /// Moving blocks must beat computing them by this factor.
 const PULL_GAIN: f64 = 1.5;

@@ -1,13 +1,17 @@
 use std::time::Duration;
 
-use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
 
 use super::*;
-use crate::route::{
-    desk::{Ask, Desk},
-    fleet::{Heard, Places},
-    policy::{PolicyConfig, PolicyName},
-};
+use crate::route::desk::Ask;
+use crate::route::desk::Desk;
+use crate::route::fleet::Heard;
+use crate::route::fleet::Places;
+use crate::route::policy::PolicyConfig;
+use crate::route::policy::PolicyName;
 
 fn worker(index: u16) -> WorkerId {
     WorkerId { node: NodeId::new("n").expect("name"), index }

@@ -1,15 +1,23 @@
 //! Workers that keep failing: who is asked instead, and who tries them again.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt};
-use starling_cluster::stream::{Fault, FaultKind, Incoming, StreamHandler};
+use futures::future::BoxFuture;
+use futures::future::FutureExt;
+use starling_cluster::stream::Fault;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::Incoming;
+use starling_cluster::stream::StreamHandler;
 use tokio::sync::watch;
 
-use crate::{
-    names,
-    testing::{Rig, TestModel, all, eventually, prompt, spec},
-};
+use crate::names;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
 
 /// A worker's door that is broken while it says so, and counts who came.
 struct Broken {

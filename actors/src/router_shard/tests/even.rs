@@ -1,20 +1,35 @@
 //! Load is seen, every worker is used, and one that is silent or comes and goes holds nobody up.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt, join_all};
-use starling_cluster::stream::{Incoming, StreamHandler};
-use starling_ids::{NodeId, WorkerId};
-use tokio::{sync::watch, task::JoinSet, time::timeout};
+use futures::future::BoxFuture;
+use futures::future::FutureExt;
+use futures::future::join_all;
+use starling_cluster::stream::Incoming;
+use starling_cluster::stream::StreamHandler;
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
-use crate::{
-    client::{Call, Slip},
-    generate::GenerateError::{self, Overloaded, Unavailable, WorkerLost},
-    names,
-    route::wishes::Wishes,
-    testing::{Rig, TestModel, all, eventually, prompt, spec, within},
-};
+use crate::client::Call;
+use crate::client::Slip;
+use crate::generate::GenerateError::Overloaded;
+use crate::generate::GenerateError::Unavailable;
+use crate::generate::GenerateError::WorkerLost;
+use crate::generate::GenerateError;
+use crate::names;
+use crate::route::wishes::Wishes;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
+use crate::testing::within;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bal_05_a_policy_sees_what_was_given_out_before() {

@@ -1,14 +1,20 @@
 //! Many gateways, one decider: workers are never overfilled and a burst is spread as from one gateway.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::{sync::Barrier, task::JoinSet};
+use tokio::sync::Barrier;
+use tokio::task::JoinSet;
 
-use crate::testing::{Rig, TestModel, all, eventually, prompt, spec, within};
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
+use crate::testing::within;
 
 const GATEWAYS: usize = 8;
 

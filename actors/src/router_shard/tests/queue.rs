@@ -1,17 +1,26 @@
 //! Requests that wait: whose turn it is, who is told what, and that nothing is left behind.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
-use starling_ids::{NodeId, WorkerId};
+use starling_ids::NodeId;
+use starling_ids::WorkerId;
 use tokio::task::JoinSet;
 
-use crate::{
-    client::{Call, GenerateStream},
-    generate::GenerateError,
-    route::{queue::QueueConfig, wishes::Wishes},
-    testing::{Rig, TestModel, all, eventually, prompt, spec, within},
-};
+use crate::client::Call;
+use crate::client::GenerateStream;
+use crate::generate::GenerateError;
+use crate::route::queue::QueueConfig;
+use crate::route::wishes::Wishes;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
+use crate::testing::within;
 
 /// Computes one sequence and is given one ahead. It would take more: one that was just cancelled may still be there.
 fn narrow(step_ms: u64) -> TestModel {

@@ -1,18 +1,29 @@
 //! Slots move between shards while requests go on: a shard joins, leaves, or has more to decide than one should.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use starling_cluster::discovery::InstanceKind;
-use starling_ids::{ModelId, NodeId, RequestId};
+use starling_ids::ModelId;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 
-use crate::{
-    client::Call,
-    generate::GenerateSpec,
-    route::{slots::rank, split::Role, spread::SpreadRule},
-    testing::{Rig, TestModel, all, eventually, prompt, spec, within},
-    tree::{EngineManner, NodeOptions, WorkerRole},
-};
+use crate::client::Call;
+use crate::generate::GenerateSpec;
+use crate::route::slots::rank;
+use crate::route::split::Role;
+use crate::route::spread::SpreadRule;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
+use crate::testing::within;
+use crate::tree::EngineManner;
+use crate::tree::NodeOptions;
+use crate::tree::WorkerRole;
 
 /// A node's name of this beginning that comes before all `others` for the model's only slot.
 fn owner_before(others: &[&str], beginning: &str) -> String {

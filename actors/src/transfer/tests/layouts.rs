@@ -1,6 +1,8 @@
 //! What becomes of a ticket when the two workers lay their blocks out differently.
 
-use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
+use starling_kv::layout::KvDtype;
+use starling_kv::layout::KvLayout;
+use starling_kv::layout::KvOrder;
 
 use super::*;
 

@@ -1,6 +1,8 @@
 //! Both sides and a network between them that loses, repeats and reorders: whatever happens, everything comes back.
 
-use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::collections::BTreeMap;
+use std::collections::HashSet;
+use std::collections::VecDeque;
 
 use proptest::prelude::*;
 

@@ -4,7 +4,8 @@ use futures::StreamExt;
 use starling_engine::Guide;
 
 use super::*;
-use crate::{client::GenerateStream, generate::GenerateError};
+use crate::client::GenerateStream;
+use crate::generate::GenerateError;
 
 const SCHEMA: &str = r#"{"type": "object", "properties": {"one": {"type": "string", "minLength": 40},
     "two": {"type": "array", "items": {"type": "string", "minLength": 9}, "minItems": 4}}, "required": ["one", "two"]}"#;

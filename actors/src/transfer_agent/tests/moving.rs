@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use futures::{StreamExt, future::join_all};
+use futures::StreamExt;
+use futures::future::join_all;
 use starling_engine::EngineLoad;
 use starling_ids::RequestId;
 

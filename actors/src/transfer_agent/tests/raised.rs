@@ -2,28 +2,29 @@
 //!
 //! The simulated engine's answers depend on the bytes of its blocks, so a wrong block is a wrong text.
 
-use std::{
-    io,
-    path::Path,
-    sync::{
-        Condvar, Mutex,
-        atomic::{AtomicI64, Ordering},
-    },
-    time::Duration,
-};
+use std::io;
+use std::path::Path;
+use std::sync::Condvar;
+use std::sync::Mutex;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use starling_cluster::stream::Context;
 use starling_engine::EngineLoad;
 use starling_ids::RequestId;
-use starling_kv::tier::{BlockFile, DiskOptions, TierOptions, TierStats};
+use starling_kv::tier::BlockFile;
+use starling_kv::tier::DiskOptions;
+use starling_kv::tier::TierOptions;
+use starling_kv::tier::TierStats;
 
 use super::*;
-use crate::{
-    generate::{KvSource, WorkerRequest},
-    names,
-    tree::{NodeOptions, WorkerRole},
-    worker::Port,
-};
+use crate::generate::KvSource;
+use crate::generate::WorkerRequest;
+use crate::names;
+use crate::tree::NodeOptions;
+use crate::tree::WorkerRole;
+use crate::worker::Port;
 
 /// Whole blocks of [`TOKENS`] tokens.
 const BLOCKS: u32 = 31;

@@ -4,20 +4,29 @@
 //! The other order comes from [`Relaid`]: any engine behind a memory of its own, in which its blocks lie as another engine's
 //! would. What it lends is written there first, and what came is read from there; the engine itself computes as ever.
 
-use std::{path::PathBuf, time::Duration};
+use std::path::PathBuf;
+use std::time::Duration;
 
-use starling_engine::{
-    Capabilities, Engine, ModelCard, SequenceId, SequenceRequest, SubmitError, TokenizerBundle,
-    backend::{BlockSlot, KvMemory},
-    hub::HubFolder,
-    scheduler::{Adoption, Carried, HandedOver},
-};
+use starling_engine::Capabilities;
+use starling_engine::Engine;
+use starling_engine::ModelCard;
+use starling_engine::SequenceId;
+use starling_engine::SequenceRequest;
+use starling_engine::SubmitError;
+use starling_engine::TokenizerBundle;
+use starling_engine::backend::BlockSlot;
+use starling_engine::backend::KvMemory;
+use starling_engine::hub::HubFolder;
+use starling_engine::scheduler::Adoption;
+use starling_engine::scheduler::Carried;
+use starling_engine::scheduler::HandedOver;
 use starling_ids::BlockHash;
-use starling_kv::{
-    hash::HashSeed,
-    layout::{KvLayout, KvOrder, Piece, convert},
-    transport::Region,
-};
+use starling_kv::hash::HashSeed;
+use starling_kv::layout::KvLayout;
+use starling_kv::layout::KvOrder;
+use starling_kv::layout::Piece;
+use starling_kv::layout::convert;
+use starling_kv::transport::Region;
 
 use super::*;
 

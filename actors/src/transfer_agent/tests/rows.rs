@@ -1,29 +1,52 @@
 //! Rows of the fault list at the door of a real worker: tickets opened by hand, takers that leave, holders that die.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_cluster::stream::{Context, FaultKind, Opened, StreamError};
+use starling_cluster::stream::Context;
+use starling_cluster::stream::FaultKind;
+use starling_cluster::stream::Opened;
+use starling_cluster::stream::StreamError;
 use starling_engine::backend::KvMemory;
-use starling_ids::{AttemptId, RequestId, TokenId, WorkerId};
-use starling_kv::transport::{
-    Batch, Direction, Fabric, FabricConfig, GrantToken, HostId, Page, Refusal, Region, TransferError,
-};
+use starling_ids::AttemptId;
+use starling_ids::RequestId;
+use starling_ids::TokenId;
+use starling_ids::WorkerId;
+use starling_kv::transport::Batch;
+use starling_kv::transport::Direction;
+use starling_kv::transport::Fabric;
+use starling_kv::transport::FabricConfig;
+use starling_kv::transport::GrantToken;
+use starling_kv::transport::HostId;
+use starling_kv::transport::Page;
+use starling_kv::transport::Refusal;
+use starling_kv::transport::Region;
+use starling_kv::transport::TransferError;
 
-use super::{answer, empty, long, roles, simulated, tickets};
-use crate::{
-    generate::GenerateSpec,
-    names,
-    route::split::Role,
-    testing::{Rig, eventually, within},
-    transfer::{
-        Granted, HolderTicket, Limits, Party, TakerTicket,
-        holder::{Asked, Word},
-    },
-    transfer_agent::{
-        KvFace,
-        wire::{KvAsk, KvOpened, Say, Told},
-    },
-};
+use super::answer;
+use super::empty;
+use super::long;
+use super::roles;
+use super::simulated;
+use super::tickets;
+use crate::generate::GenerateSpec;
+use crate::names;
+use crate::route::split::Role;
+use crate::testing::Rig;
+use crate::testing::eventually;
+use crate::testing::within;
+use crate::transfer::Granted;
+use crate::transfer::HolderTicket;
+use crate::transfer::Limits;
+use crate::transfer::Party;
+use crate::transfer::TakerTicket;
+use crate::transfer::holder::Asked;
+use crate::transfer::holder::Word;
+use crate::transfer_agent::KvFace;
+use crate::transfer_agent::wire::KvAsk;
+use crate::transfer_agent::wire::KvOpened;
+use crate::transfer_agent::wire::Say;
+use crate::transfer_agent::wire::Told;
 
 /// Somebody who asks the first worker for blocks and may do it wrongly.
 struct Hand<'a> {

@@ -1,26 +1,45 @@
 //! A worker that is told to take blocks from a peer takes them only when they come sooner than it computes them.
 
-use std::{
-    net::TcpListener,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use futures::{FutureExt, future::BoxFuture};
-use starling_cluster::stream::{Context, Incoming, StreamHandler};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use starling_cluster::stream::Context;
+use starling_cluster::stream::Incoming;
+use starling_cluster::stream::StreamHandler;
 use starling_engine::simulated::faults::Fault;
-use starling_ids::{RequestId, WorkerId};
-use starling_kv::transport::{Descriptor, Fabric, FabricConfig, GrantToken, HostId, Offer, Region, TransportKind};
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
+use starling_kv::transport::Descriptor;
+use starling_kv::transport::Fabric;
+use starling_kv::transport::FabricConfig;
+use starling_kv::transport::GrantToken;
+use starling_kv::transport::HostId;
+use starling_kv::transport::Offer;
+use starling_kv::transport::Region;
+use starling_kv::transport::TransportKind;
 
-use super::{empty, long, simulated, tickets};
-use crate::{
-    generate::{GenerateSpec, KvSource, WorkerRequest},
-    names,
-    testing::{Rig, eventually, within},
-    transfer::{End, HolderTicket, Limits},
-    transfer_agent::{Pull, pull, wire::KvOpened},
-    worker::Blocks,
-};
+use super::empty;
+use super::long;
+use super::simulated;
+use super::tickets;
+use crate::generate::GenerateSpec;
+use crate::generate::KvSource;
+use crate::generate::WorkerRequest;
+use crate::names;
+use crate::testing::Rig;
+use crate::testing::eventually;
+use crate::testing::within;
+use crate::transfer::End;
+use crate::transfer::HolderTicket;
+use crate::transfer::Limits;
+use crate::transfer_agent::Pull;
+use crate::transfer_agent::pull;
+use crate::transfer_agent::wire::KvOpened;
+use crate::worker::Blocks;
 
 /// Blocks of 700 tokens that are whole.
 const BLOCKS: u32 = 43;

@@ -1,25 +1,29 @@
 //! Panics outside message handlers, and engines that are slow but not hung.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering},
-    },
-    time::Duration,
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::{
-    generate::GenerateError,
-    route::{
-        fleet::Slot,
-        policy::{Part, PolicyConfig, Question, Scorer},
-        split::Role,
-    },
-    testing::{LONG_STEP_TOKEN, Rig, TestModel, all, eventually, prompt, spec, within},
-    tree::{NodeOptions, WorkerRole},
-};
+use crate::generate::GenerateError;
+use crate::route::fleet::Slot;
+use crate::route::policy::Part;
+use crate::route::policy::PolicyConfig;
+use crate::route::policy::Question;
+use crate::route::policy::Scorer;
+use crate::route::split::Role;
+use crate::testing::LONG_STEP_TOKEN;
+use crate::testing::Rig;
+use crate::testing::TestModel;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::prompt;
+use crate::testing::spec;
+use crate::testing::within;
+use crate::tree::NodeOptions;
+use crate::tree::WorkerRole;
 
 /// Panics as many times as its counter says.
 #[derive(Debug)]

@@ -2,7 +2,8 @@
 //!
 //! Called by [`super::Cluster`]. Data alone.
 
-use std::{cmp::Ordering, time::Duration};
+use std::cmp::Ordering;
+use std::time::Duration;
 
 use starling_actors::report::LoadReport;
 use starling_ids::BlockHash;

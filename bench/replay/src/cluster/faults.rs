@@ -7,9 +7,15 @@ use std::time::Duration;
 
 use starling_engine::Engine;
 use starling_ids::BlockHash;
-use starling_kv::index::{IndexLimits, PrefixIndex};
+use starling_kv::index::IndexLimits;
+use starling_kv::index::PrefixIndex;
 
-use super::{Cluster, Event, Following, LIFE, Router, SimError};
+use super::Cluster;
+use super::Event;
+use super::Following;
+use super::LIFE;
+use super::Router;
+use super::SimError;
 use crate::trace::mix;
 
 /// From a death to the first who knows it: what the membership's bars on ten nodes measured at the median.

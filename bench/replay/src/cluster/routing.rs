@@ -4,28 +4,31 @@
 //! drawn, by the last accounts it heard. A frozen gateway does nothing until it thaws; the load balancer stops giving it
 //! requests [`BALANCER_NOTICES`] after it froze.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_actors::route::{
-    desk::Decision,
-    fallback::two_choices,
-    queue::turns::{self, Caches, Waits},
-    slots::{rank, slot_of},
-};
-use starling_ids::{BlockHash, TokenId};
+use starling_actors::route::desk::Decision;
+use starling_actors::route::fallback::two_choices;
+use starling_actors::route::queue::turns::Caches;
+use starling_actors::route::queue::turns::Waits;
+use starling_actors::route::queue::turns;
+use starling_actors::route::slots::rank;
+use starling_actors::route::slots::slot_of;
+use starling_ids::BlockHash;
+use starling_ids::TokenId;
 use starling_kv::hash::block_hashes;
 
-use super::{
-    Cluster, Event, Router, Served, alone_ms,
-    waiting::{Known, Waiter},
-};
-use crate::{
-    setup::BLOCK,
-    trace::{mix, write_tokens},
-};
+use super::Cluster;
+use super::Event;
+use super::Router;
+use super::Served;
+use super::alone_ms;
+use super::waiting::Known;
+use super::waiting::Waiter;
+use crate::setup::BLOCK;
+use crate::trace::mix;
+use crate::trace::write_tokens;
 
 /// Token ids that made-up prompts use.
 const VOCABULARY: u32 = 256;

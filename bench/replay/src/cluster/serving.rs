@@ -1,16 +1,24 @@
 //! What engines do with requests, and what gateways and routers hear of it.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_actors::{
-    report::LoadReport,
-    route::{fleet::Heard, receipt::Outcome},
-};
-use starling_engine::{SamplingParams, SequenceDelta, SequenceId, SequenceRequest, StopParams};
+use starling_actors::report::LoadReport;
+use starling_actors::route::fleet::Heard;
+use starling_actors::route::receipt::Outcome;
+use starling_engine::SamplingParams;
+use starling_engine::SequenceDelta;
+use starling_engine::SequenceId;
+use starling_engine::SequenceRequest;
+use starling_engine::StopParams;
 use starling_ids::TokenId;
 use starling_kv::events::KvEvent;
 
-use super::{Cluster, Event, Following, LIFE, SimError};
+use super::Cluster;
+use super::Event;
+use super::Following;
+use super::LIFE;
+use super::SimError;
 
 impl Cluster<'_> {
     pub(super) fn submit(&mut self, worker: usize, request: usize) {

@@ -3,23 +3,28 @@
 //! Who comes while others wait, or while every worker is taken, waits; whoever gives a reservation back hands it on, and every
 //! [`LOOK`] the shard looks what reports have changed. Called by `routing` and `serving`. Bounds: the traffic.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_actors::route::{
-    desk::{Ask, Decision},
-    queue::{
-        Claim, Entry,
-        rooms::HeldBack,
-        turns::{self, Caches, Waits},
-    },
-};
-use starling_ids::{BlockHash, RequestId, WorkerId};
-use starling_kv::index::{Holder, Overlap, PrefixIndex};
+use starling_actors::route::desk::Ask;
+use starling_actors::route::desk::Decision;
+use starling_actors::route::queue::Claim;
+use starling_actors::route::queue::Entry;
+use starling_actors::route::queue::rooms::HeldBack;
+use starling_actors::route::queue::turns::Caches;
+use starling_actors::route::queue::turns::Waits;
+use starling_actors::route::queue::turns;
+use starling_ids::BlockHash;
+use starling_ids::RequestId;
+use starling_ids::WorkerId;
+use starling_kv::index::Holder;
+use starling_kv::index::Overlap;
+use starling_kv::index::PrefixIndex;
 
-use super::{Cluster, Event, Router};
+use super::Cluster;
+use super::Event;
+use super::Router;
 use crate::setup::BLOCK;
 
 /// How often the product's shard looks after those that wait.

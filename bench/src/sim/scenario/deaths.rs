@@ -1,7 +1,13 @@
 //! Nodes that end: one, half of them, twenty at once, and one in good order.
 
-use super::{Figure, Options, Outcome, PATIENCE, detection_bar};
-use crate::sim::{MS, SECOND, seconds};
+use super::Figure;
+use super::Options;
+use super::Outcome;
+use super::PATIENCE;
+use super::detection_bar;
+use crate::sim::MS;
+use crate::sim::SECOND;
+use crate::sim::seconds;
 
 pub(super) fn kill(options: &Options) -> Outcome {
     let mut world = options.settled();

@@ -2,11 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle, NodeRecord};
-use starling_ids::{EndpointName, ModelId};
+use starling_cluster::discovery::Instance;
+use starling_cluster::discovery::InstanceKind;
+use starling_cluster::discovery::Lifecycle;
+use starling_cluster::discovery::NodeRecord;
+use starling_ids::EndpointName;
+use starling_ids::ModelId;
 
-use super::{Figure, Options, Outcome};
-use crate::sim::{MS, Micros, SECOND, World, seconds};
+use super::Figure;
+use super::Options;
+use super::Outcome;
+use crate::sim::MS;
+use crate::sim::Micros;
+use crate::sim::SECOND;
+use crate::sim::World;
+use crate::sim::seconds;
 
 /// Models on each node.
 const MODELS: usize = 20;

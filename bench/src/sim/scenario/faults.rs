@@ -1,7 +1,13 @@
 //! What goes wrong around healthy nodes: cuts, stopped processes, clocks, names.
 
-use super::{Figure, Options, Outcome, PATIENCE};
-use crate::sim::{MS, SECOND, World, seconds};
+use super::Figure;
+use super::Options;
+use super::Outcome;
+use super::PATIENCE;
+use crate::sim::MS;
+use crate::sim::SECOND;
+use crate::sim::World;
+use crate::sim::seconds;
 
 fn false_deaths(world: &World) -> Figure {
     Figure::at_most("false deaths", world.invariants.false_deaths() as f64, "", 0.0)

@@ -1,7 +1,15 @@
 //! Nodes that join: all at once, one more, a hundred a second.
 
-use super::{Figure, Options, Outcome, PATIENCE, detection_bar, traffic_bar};
-use crate::sim::{MS, SECOND, World, seconds};
+use super::Figure;
+use super::Options;
+use super::Outcome;
+use super::PATIENCE;
+use super::detection_bar;
+use super::traffic_bar;
+use crate::sim::MS;
+use crate::sim::SECOND;
+use crate::sim::World;
+use crate::sim::seconds;
 
 pub(super) fn start(options: &Options) -> Outcome {
     let mut world = options.world();

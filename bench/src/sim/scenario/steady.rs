@@ -1,7 +1,11 @@
 //! A cluster at rest: false deaths, traffic, and how news of a record spreads.
 
-use super::{Figure, Options, Outcome, traffic_bar};
-use crate::sim::{SECOND, seconds};
+use super::Figure;
+use super::Options;
+use super::Outcome;
+use super::traffic_bar;
+use crate::sim::SECOND;
+use crate::sim::seconds;
 
 /// Node-hours that the bar for false deaths speaks of.
 const NODE_HOURS: f64 = 1_000.0;

@@ -3,11 +3,18 @@
 //! Called by scenarios, the fuzzer and tests. Pure. Each deed disturbs the cluster: views get time to follow it.
 
 use rand::RngExt;
-use starling_cluster::membership::{Driver, Identity, Outranked};
-use starling_ids::{Incarnation, NodeId};
+use starling_cluster::membership::Driver;
+use starling_cluster::membership::Identity;
+use starling_cluster::membership::Outranked;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use super::{World, address};
-use crate::sim::{Micros, SECOND, node::Node, views::Life};
+use super::World;
+use super::address;
+use crate::sim::Micros;
+use crate::sim::SECOND;
+use crate::sim::node::Node;
+use crate::sim::views::Life;
 
 /// Whom a node asks when it starts.
 const SEEDS: usize = 3;

@@ -5,17 +5,22 @@
 
 use std::time::Duration;
 
-use starling_cluster::{
-    discovery::{Ask, DirectoryEffect, DirectoryEngine, NodeRecord, OwnRecord, Told},
-    membership::{Peer, Rumour},
-};
+use starling_cluster::discovery::Ask;
+use starling_cluster::discovery::DirectoryEffect;
+use starling_cluster::discovery::DirectoryEngine;
+use starling_cluster::discovery::NodeRecord;
+use starling_cluster::discovery::OwnRecord;
+use starling_cluster::discovery::Told;
+use starling_cluster::membership::Peer;
+use starling_cluster::membership::Rumour;
 use starling_ids::NodeId;
 
-use super::{
-    Event, World,
-    tcp::{Answer, Question},
-};
-use crate::sim::{Micros, SECOND};
+use super::Event;
+use super::World;
+use super::tcp::Answer;
+use super::tcp::Question;
+use crate::sim::Micros;
+use crate::sim::SECOND;
 
 /// How long a question of a directory may take.
 const ASK_PATIENCE: Micros = 2 * SECOND;

@@ -2,10 +2,12 @@
 //!
 //! Called by the world when a driver says that its list has changed. Pure.
 
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
 use super::World;
-use crate::sim::views::{Change, Life};
+use crate::sim::views::Change;
+use crate::sim::views::Life;
 
 impl World {
     /// The number in the name `n…`.

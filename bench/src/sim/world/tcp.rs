@@ -8,13 +8,21 @@
 
 use std::net::SocketAddr;
 
-use starling_cluster::{
-    discovery::{Ask, Told},
-    membership::{EXCHANGE_MAX, Look, Peer, Proof, VERIFY_MAX},
-};
+use starling_cluster::discovery::Ask;
+use starling_cluster::discovery::Told;
+use starling_cluster::membership::EXCHANGE_MAX;
+use starling_cluster::membership::Look;
+use starling_cluster::membership::Peer;
+use starling_cluster::membership::Proof;
+use starling_cluster::membership::VERIFY_MAX;
 
-use super::{Event, World, directory::unanswered, index};
-use crate::sim::{Micros, SECOND, views::Life};
+use super::Event;
+use super::World;
+use super::directory::unanswered;
+use super::index;
+use crate::sim::Micros;
+use crate::sim::SECOND;
+use crate::sim::views::Life;
 
 /// How long an exchange may take, in all.
 const EXCHANGE_PATIENCE: Micros = 5 * SECOND;

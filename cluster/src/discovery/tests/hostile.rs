@@ -1,16 +1,23 @@
 //! Whatever bytes come: no panic, no unbounded growth. Runs for `STARLING_FUZZ_SECONDS`, else for a moment.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::time::Instant;
 
 use proptest::prelude::*;
-use rand::{RngExt, SeedableRng, rngs::StdRng};
-use starling_ids::{Incarnation, NodeId};
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use super::pure::{endpoint, members, name, record, worker};
-use crate::{
-    discovery::*,
-    membership::{Rumour, place},
-};
+use super::pure::endpoint;
+use super::pure::members;
+use super::pure::name;
+use super::pure::record;
+use super::pure::worker;
+use crate::discovery::*;
+use crate::membership::Rumour;
+use crate::membership::place;
 
 fn engine() -> DirectoryEngine {
     let own = record(NodeId::new("me").expect("name"), 1, 1, 1);

@@ -4,24 +4,42 @@ mod hostile;
 mod pure;
 mod scale;
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
 
-use starling_ids::{Incarnation, NodeId};
-use tokio::{
-    net::{TcpListener, TcpStream},
-    task::JoinSet,
-};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use tokio::net::TcpListener;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 use super::*;
-use crate::{
-    membership::{
-        Claim, ClaimError, MembershipArgs, MembershipHandle, MembershipView, Proof, Seeds, Visit, bind_pair, claim,
-        membership_child, view_watch,
-    },
-    security::{ClusterKey, Keys},
-    session::{Dial, Ops, SessionStream, SessionsHandle, control_child, hex, sessions_child},
-    supervise::{ActorBook, Policy, SupervisorHandle},
-};
+use crate::membership::Claim;
+use crate::membership::ClaimError;
+use crate::membership::MembershipArgs;
+use crate::membership::MembershipHandle;
+use crate::membership::MembershipView;
+use crate::membership::Proof;
+use crate::membership::Seeds;
+use crate::membership::Visit;
+use crate::membership::bind_pair;
+use crate::membership::claim;
+use crate::membership::membership_child;
+use crate::membership::view_watch;
+use crate::security::ClusterKey;
+use crate::security::Keys;
+use crate::session::Dial;
+use crate::session::Ops;
+use crate::session::SessionStream;
+use crate::session::SessionsHandle;
+use crate::session::control_child;
+use crate::session::hex;
+use crate::session::sessions_child;
+use crate::supervise::ActorBook;
+use crate::supervise::Policy;
+use crate::supervise::SupervisorHandle;
 
 const WAIT: Duration = Duration::from_secs(15);
 const CLUSTER: &str = "test";

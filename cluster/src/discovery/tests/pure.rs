@@ -1,20 +1,24 @@
 //! The pure directory: what is held, patches and deltas, and whole clusters of engines over a lossy network.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 use proptest::prelude::*;
-use rand::{RngExt, SeedableRng, rngs::StdRng};
-use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
+use rand::RngExt;
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::ModelId;
+use starling_ids::NodeId;
 
-use crate::{
-    discovery::*,
-    membership::{MemberView, Rumour, place},
-};
+use crate::discovery::*;
+use crate::membership::MemberView;
+use crate::membership::Rumour;
+use crate::membership::place;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -3,18 +3,19 @@
 //! Prints what it measures; asserts bounds that do not depend on the machine. The long ones are run by hand:
 //! `cargo test --release -p starling-cluster --lib discovery::scale -- --ignored --nocapture`.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
 
 use starling_ids::Incarnation;
 
-use super::pure::{Net, members, name, record};
-use crate::{
-    discovery::*,
-    membership::{Rumour, place},
-};
+use super::pure::Net;
+use super::pure::members;
+use super::pure::name;
+use super::pure::record;
+use crate::discovery::*;
+use crate::membership::Rumour;
+use crate::membership::place;
 
 /// Bytes of user data in one gossip packet.
 const PACKET: usize = 1_300;

@@ -8,20 +8,26 @@ mod setup;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_ids::{Incarnation, RequestId};
-use tokio::{io::AsyncWriteExt, net::TcpListener};
+use starling_ids::Incarnation;
+use starling_ids::RequestId;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 
 use self::setup::*;
 use super::*;
-use crate::{
-    config::Timings,
-    security::{ClusterKey, Tls},
-    stream::{Context, Fault, FaultKind, Opened, StreamError},
-    wire::{
-        Hello, OpenHead, Party,
-        limits::{self, STREAM_WINDOW_FRAMES},
-    },
-};
+use crate::config::Timings;
+use crate::security::ClusterKey;
+use crate::security::Tls;
+use crate::stream::Context;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::wire::Hello;
+use crate::wire::OpenHead;
+use crate::wire::Party;
+use crate::wire::limits::STREAM_WINDOW_FRAMES;
+use crate::wire::limits;
 
 #[tokio::test]
 async fn streams_work_in_both_directions_over_one_link() {

@@ -3,34 +3,50 @@
 //!
 //! `STARLING_FUZZ_SECONDS=600 cargo test -p starling-cluster link::tests::model` runs as long; a failure prints its seed.
 
-use std::{
-    collections::VecDeque,
-    pin::Pin,
-    sync::{Arc, Mutex},
-    task::{Context as TaskContext, Poll, Waker},
-    time::Duration,
-};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::task::Context as TaskContext;
+use std::task::Poll;
+use std::task::Waker;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::{Incarnation, RequestId};
+use starling_ids::Incarnation;
+use starling_ids::RequestId;
 
-use super::setup::{endpoint, id};
-use crate::{
-    link::{
-        mux::{Ended, Mux, OpenError},
-        outgoing::Batch,
-    },
-    stream::{
-        Context, Endpoints, Fault, FaultKind, Incoming, Opened, StreamError, StreamHandler, StreamRx, StreamTx,
-        TrySendError,
-    },
-    supervise::{TaskOwner, Tasks},
-    wire::{
-        Closing, Decoder, FailWhy, Frame, Hello, OpenHead, Party, encode, fuzz,
-        limits::{self, STREAM_WINDOW_FRAMES},
-    },
-};
+use super::setup::endpoint;
+use super::setup::id;
+use crate::link::mux::Ended;
+use crate::link::mux::Mux;
+use crate::link::mux::OpenError;
+use crate::link::outgoing::Batch;
+use crate::stream::Context;
+use crate::stream::Endpoints;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Incoming;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::stream::StreamHandler;
+use crate::stream::StreamRx;
+use crate::stream::StreamTx;
+use crate::stream::TrySendError;
+use crate::supervise::TaskOwner;
+use crate::supervise::Tasks;
+use crate::wire::Closing;
+use crate::wire::Decoder;
+use crate::wire::FailWhy;
+use crate::wire::Frame;
+use crate::wire::Hello;
+use crate::wire::OpenHead;
+use crate::wire::Party;
+use crate::wire::encode;
+use crate::wire::fuzz;
+use crate::wire::limits::STREAM_WINDOW_FRAMES;
+use crate::wire::limits;
 
 /// Keeps what wants in until the test decides.
 #[derive(Default, Clone)]

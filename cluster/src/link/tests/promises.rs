@@ -2,24 +2,33 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use starling_ids::{Incarnation, RequestId};
+use bytes::Bytes;
+use bytes::BytesMut;
+use starling_ids::Incarnation;
+use starling_ids::RequestId;
 use tokio::io::AsyncWriteExt;
 
-use super::{setup::*, with_a_hand_made_peer};
-use crate::{
-    config::Timings,
-    link::{
-        mux::{Ended, Mux},
-        outgoing::Batch,
-    },
-    stream::{Context, Endpoints, Fault, FaultKind, StreamError},
-    supervise::Tasks,
-    wire::{
-        Closing, Decoder, Frame, Hello, Party, StreamId, encode,
-        limits::{self, STREAM_WINDOW_BYTES},
-    },
-};
+use super::setup::*;
+use super::with_a_hand_made_peer;
+use crate::config::Timings;
+use crate::link::mux::Ended;
+use crate::link::mux::Mux;
+use crate::link::outgoing::Batch;
+use crate::stream::Context;
+use crate::stream::Endpoints;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::StreamError;
+use crate::supervise::Tasks;
+use crate::wire::Closing;
+use crate::wire::Decoder;
+use crate::wire::Frame;
+use crate::wire::Hello;
+use crate::wire::Party;
+use crate::wire::StreamId;
+use crate::wire::encode;
+use crate::wire::limits::STREAM_WINDOW_BYTES;
+use crate::wire::limits;
 
 #[tokio::test]
 async fn each_direction_of_a_remote_stream_may_end_long_before_the_other() {

@@ -1,21 +1,32 @@
 //! Every gauge of streams and links is exactly zero at rest, whatever way streams and links ended.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::time::Duration;
 
 use bytes::Bytes;
-use metrics::{Counter, CounterFn, Gauge, GaugeFn, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
-use starling_ids::{Incarnation, Metric, RequestId};
+use metrics::Counter;
+use metrics::CounterFn;
+use metrics::Gauge;
+use metrics::GaugeFn;
+use metrics::Histogram;
+use metrics::Key;
+use metrics::KeyName;
+use metrics::Metadata;
+use metrics::Recorder;
+use metrics::SharedString;
+use metrics::Unit;
+use starling_ids::Incarnation;
+use starling_ids::Metric;
+use starling_ids::RequestId;
 
 use super::setup::*;
-use crate::{
-    config::Timings,
-    stream::{Context, Opened, StreamError},
-    wire::limits::STREAM_WINDOW_BYTES,
-};
+use crate::config::Timings;
+use crate::stream::Context;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::wire::limits::STREAM_WINDOW_BYTES;
 
 /// Remembers gauges and counters of this thread, where a test's whole runtime lives.
 #[derive(Default)]

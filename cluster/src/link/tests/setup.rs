@@ -1,33 +1,50 @@
 //! A node with links but without gossip: the test is its directory.
 
-use std::{
-    collections::BTreeMap,
-    net::SocketAddr,
-    sync::{Arc, Mutex},
-    time::{Duration, Instant},
-};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::time::Duration;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
-use tokio::{
-    net::TcpListener,
-    sync::{mpsc, watch},
-};
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio::sync::watch;
 
 use super::super::*;
-use crate::{
-    config::Timings,
-    discovery::{NodeRecord, NodeState, NodeView, Snapshot},
-    security::{ClusterKey, Tls},
-    session::Ops,
-    stream::{
-        Acceptor, Context, Endpoints, Fault, FaultKind, Incoming, Opened, StreamError, StreamHandler, StreamRx,
-        StreamTx,
-    },
-    supervise::{ActorBook, Policy, SupervisorHandle, TaskOwner, Tasks},
-    wire::{Hello, OpenHead, Party},
-};
+use crate::config::Timings;
+use crate::discovery::NodeRecord;
+use crate::discovery::NodeState;
+use crate::discovery::NodeView;
+use crate::discovery::Snapshot;
+use crate::security::ClusterKey;
+use crate::security::Tls;
+use crate::session::Ops;
+use crate::stream::Acceptor;
+use crate::stream::Context;
+use crate::stream::Endpoints;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::stream::Incoming;
+use crate::stream::Opened;
+use crate::stream::StreamError;
+use crate::stream::StreamHandler;
+use crate::stream::StreamRx;
+use crate::stream::StreamTx;
+use crate::supervise::ActorBook;
+use crate::supervise::Policy;
+use crate::supervise::SupervisorHandle;
+use crate::supervise::TaskOwner;
+use crate::supervise::Tasks;
+use crate::wire::Hello;
+use crate::wire::OpenHead;
+use crate::wire::Party;
 
 pub(super) type Halves = (StreamTx, StreamRx);
 pub(super) type ReachLog = Arc<Mutex<Vec<(NodeId, bool)>>>;

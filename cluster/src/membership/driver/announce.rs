@@ -2,12 +2,15 @@
 //!
 //! Called by each tick of the driver. Pure. Bounds: [`DOWN_AT_ONCE`] down members a round; every seed.
 
-use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use rand::RngExt;
 
 use super::Driver;
-use crate::membership::{Identity, message::present};
+use crate::membership::Identity;
+use crate::membership::message::present;
 
 /// Period of both announcements while this node knows nobody.
 pub(super) const ALONE: Duration = Duration::from_secs(1);

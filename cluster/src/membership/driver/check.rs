@@ -14,16 +14,27 @@
 //!
 //! Called by the driver's tick and packets. Pure. Bounds: [`CHECKS_MAX`] checks, [`LOOKS_MAX`] looks around.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use foca::{Member, State};
+use foca::Member;
+use foca::State;
 use rand::RngExt;
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use super::{
-    Driver, Effect, Look, Proof, VERIFY_MAX, effects::peer, learn::PassOn, lifeline::CONNECTED, probe::FAILED,
-};
-use crate::membership::{Identity, identity::NameKey, sizing};
+use super::Driver;
+use super::Effect;
+use super::Look;
+use super::Proof;
+use super::VERIFY_MAX;
+use super::effects::peer;
+use super::learn::PassOn;
+use super::lifeline::CONNECTED;
+use super::probe::FAILED;
+use crate::membership::Identity;
+use crate::membership::identity::NameKey;
+use crate::membership::sizing;
 
 /// Checks at a time. In the death of a whole rack the rest is found by later probes.
 pub(super) const CHECKS_MAX: usize = 64;

@@ -2,11 +2,14 @@
 //!
 //! Read by the gossip thread, the directory and the simulation. Types only.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
+use std::time::Duration;
 
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
 
-use crate::membership::{Identity, message::Rumour};
+use crate::membership::Identity;
+use crate::membership::message::Rumour;
 
 /// A member other than this node, as gossip sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,22 +11,27 @@
 //!
 //! Pure. Bounds: [`EXCHANGE_MAX`] bytes a message, [`MEMBERS_MAX`] members in it unless one bucket holds more.
 
-use std::{collections::HashMap, time::Duration};
+use std::collections::HashMap;
+use std::time::Duration;
 
-use bytes::{Buf, BufMut};
-use foca::{Codec, Member, PostcardCodec};
+use bytes::Buf;
+use bytes::BufMut;
+use foca::Codec;
+use foca::Member;
+use foca::PostcardCodec;
 use rand::RngExt;
 
-use super::{Driver, Effect, effects::peer, learn::PassOn};
-use crate::{
-    membership::{
-        Identity,
-        index::{BUCKETS, bucket},
-        message::{is_sound, present},
-        sizing,
-    },
-    security::Dropped,
-};
+use super::Driver;
+use super::Effect;
+use super::effects::peer;
+use super::learn::PassOn;
+use crate::membership::Identity;
+use crate::membership::index::BUCKETS;
+use crate::membership::index::bucket;
+use crate::membership::message::is_sound;
+use crate::membership::message::present;
+use crate::membership::sizing;
+use crate::security::Dropped;
 
 /// Longest message of an exchange in bytes; it fits a session message.
 pub const EXCHANGE_MAX: usize = 240 << 10;

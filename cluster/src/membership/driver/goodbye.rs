@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
-use foca::{Member, State};
+use foca::Member;
+use foca::State;
 
-use super::{Driver, learn::PassOn};
-use crate::membership::{
-    Identity,
-    message::{Word, present},
-};
+use super::Driver;
+use super::learn::PassOn;
+use crate::membership::Identity;
+use crate::membership::message::Word;
+use crate::membership::message::present;
 
 /// Members that hear it at first hand.
 const TOLD_MAX: usize = 256;

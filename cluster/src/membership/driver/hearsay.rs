@@ -8,12 +8,17 @@
 //! Called by the driver for what packets and exchanges bring. Pure. Bounds: [`HEARSAY_MAX`] members under question, in
 //! clusters of up to [`ASKERS_MAX`] members: in larger ones too many would ask at once.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-use foca::{Member, State};
+use foca::Member;
+use foca::State;
 
-use super::{Driver, learn::PassOn, probe::FAILED};
-use crate::membership::{Identity, sizing};
+use super::Driver;
+use super::learn::PassOn;
+use super::probe::FAILED;
+use crate::membership::Identity;
+use crate::membership::sizing;
 
 /// Deaths under question at a time. When more are told at once, a rack has died: they are believed.
 const HEARSAY_MAX: usize = 64;

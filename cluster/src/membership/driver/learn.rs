@@ -4,10 +4,17 @@
 
 use std::time::Duration;
 
-use foca::{Header, Member, Message, State, Timer};
+use foca::Header;
+use foca::Member;
+use foca::Message;
+use foca::State;
+use foca::Timer;
 
 use super::Driver;
-use crate::membership::{Identity, index::Verdict, message::present, sizing};
+use crate::membership::Identity;
+use crate::membership::index::Verdict;
+use crate::membership::message::present;
+use crate::membership::sizing;
 
 /// News from an exchange is passed on only if it is no more than this: who learns a whole cluster is the one who
 /// did not know it.

@@ -3,7 +3,8 @@
 //! Called by the driver. Pure. After Lifeguard: who is not well gives others more time and accuses nobody aloud.
 //! Bounds: two names each, a few deaths.
 
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
+use std::time::Duration;
 
 /// Who has had no answer for this long is not connected, as far as it knows: four probes.
 pub(super) const CONNECTED: Duration = Duration::from_secs(2);

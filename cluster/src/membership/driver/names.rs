@@ -2,17 +2,20 @@
 //!
 //! Called by the driver for each packet. Pure.
 
-use std::{net::SocketAddr, time::Duration};
+use std::net::SocketAddr;
+use std::time::Duration;
 
 use foca::Member;
 use starling_ids::NodeId;
 
-use super::{Driver, Effect, Outranked};
-use crate::membership::{
-    Identity,
-    identity::NameKey,
-    message::{self, Word, present},
-};
+use super::Driver;
+use super::Effect;
+use super::Outranked;
+use crate::membership::Identity;
+use crate::membership::identity::NameKey;
+use crate::membership::message::Word;
+use crate::membership::message::present;
+use crate::membership::message;
 
 /// This many rejoins within [`CLASH_WINDOW`] are no network trouble: somebody else holds the name.
 const CLASH_REJOINS: usize = 6;

@@ -6,10 +6,14 @@
 
 use std::time::Duration;
 
-use foca::{Header, Member, Message, State};
+use foca::Header;
+use foca::Member;
+use foca::Message;
+use foca::State;
 
 use super::Driver;
-use crate::membership::{Identity, message};
+use crate::membership::Identity;
+use crate::membership::message;
 
 /// When an unanswered ping is sent again, counted from the first. The first time comes before foca asks others to ask, and
 /// saves that when one packet was lost.

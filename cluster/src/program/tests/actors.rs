@@ -1,9 +1,8 @@
 //! Actors started here: restarted, followed, stopped.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, Ordering},
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering;
 
 use super::*;
 

@@ -1,14 +1,15 @@
 //! The shapes of a call, near and far.
 
-use std::sync::{
-    Arc, Mutex,
-    atomic::{AtomicUsize, Ordering},
-};
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 
 use futures::StreamExt;
 
 use super::*;
-use crate::supervise::{Handle, child};
+use crate::supervise::Handle;
+use crate::supervise::child;
 
 fn serve_echo(mesh: &Mesh) -> ServedEndpoint {
     let echo = endpoint::<String, String>(mesh, "echo").serve(|text: String| async move {

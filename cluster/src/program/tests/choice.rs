@@ -1,6 +1,7 @@
 //! Which instance answers, and which after it.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::Mutex;
 
 use starling_ids::NodeId;
 

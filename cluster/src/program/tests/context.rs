@@ -1,6 +1,7 @@
 //! What crosses every hop.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::Mutex;
 
 use starling_ids::AttemptId;
 

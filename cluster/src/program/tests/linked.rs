@@ -1,6 +1,7 @@
 //! Actors started on another node: from a factory, with an owner or without.
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 
 use super::*;
 

@@ -11,15 +11,16 @@ mod pipelines;
 mod told;
 mod watching;
 
-use std::{path::Path, time::Duration};
+use std::path::Path;
+use std::time::Duration;
 
 use super::*;
-use crate::{
-    mesh::Mesh,
-    security::ClusterKey,
-    stream::{Advice, Fault, FaultKind},
-    supervise::Restart,
-};
+use crate::mesh::Mesh;
+use crate::security::ClusterKey;
+use crate::stream::Advice;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::supervise::Restart;
 
 /// Longest wait for any state.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -1,11 +1,11 @@
 //! Operators before an endpoint and behind one, over functions and over other nodes.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
 
-use futures::{Stream, StreamExt};
+use futures::Stream;
+use futures::StreamExt;
 
 use super::*;
 

@@ -1,6 +1,7 @@
 //! Messages to remote actors that nobody waits for.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::Mutex;
 
 use tokio::sync::Semaphore;
 

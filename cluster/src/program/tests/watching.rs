@@ -1,9 +1,11 @@
 //! News of instances, told once and in order, also to those who read late.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::*;
-use crate::discovery::{InstanceKind, Lifecycle};
+use crate::discovery::InstanceKind;
+use crate::discovery::Lifecycle;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_see_every_change_and_a_drain_waits_for_what_runs() {

@@ -2,14 +2,23 @@
 
 use std::time::Duration;
 
-use proptest::{prelude::*, strategy::ValueTree};
-use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
 
 use super::*;
-use crate::{
-    stream::{Context, Fault, FaultKind},
-    wire::{Closing, FailWhy, Hello, OpenHead, Party, fuzz},
-};
+use crate::stream::Context;
+use crate::stream::Fault;
+use crate::stream::FaultKind;
+use crate::wire::Closing;
+use crate::wire::FailWhy;
+use crate::wire::Hello;
+use crate::wire::OpenHead;
+use crate::wire::Party;
+use crate::wire::fuzz;
 
 fn fault() -> impl Strategy<Value = Fault> {
     (".{0,40}", proptest::option::of(any::<u64>()), proptest::option::of(".{0,9}")).prop_map(

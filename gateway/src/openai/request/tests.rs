@@ -88,7 +88,8 @@ fn req_04_one_cap_on_stop_strings() {
 
 #[test]
 fn req_12_prompts_come_in_all_four_forms_and_suffix_is_refused() {
-    use PromptInput::{Text, Tokens};
+    use PromptInput::Text;
+    use PromptInput::Tokens;
     let prompts = |value: Value| completion(json!({ "prompt": value })).map(|request| request.prompts);
     assert_eq!(prompts(json!("a")), Ok(vec![Text("a".into())]));
     assert_eq!(prompts(json!(["a", "b"])), Ok(vec![Text("a".into()), Text("b".into())]));

@@ -5,14 +5,16 @@ use starling_actors::engine::SampledToken;
 use starling_ids::TokenId;
 
 use super::*;
-use crate::{
-    fixtures::{self, byte, frame, token},
-    text::{
-        MessageRules,
-        reasoning::{ReasoningFormat, ReasoningRules},
-        tools::{Tool, ToolFormat, ToolRules},
-    },
-};
+use crate::fixtures::byte;
+use crate::fixtures::frame;
+use crate::fixtures::token;
+use crate::fixtures;
+use crate::text::MessageRules;
+use crate::text::reasoning::ReasoningFormat;
+use crate::text::reasoning::ReasoningRules;
+use crate::text::tools::Tool;
+use crate::text::tools::ToolFormat;
+use crate::text::tools::ToolRules;
 
 fn rules(stops: &[&str]) -> Arc<TextRules> {
     Arc::new(plain_rules(stops))

@@ -1,13 +1,11 @@
 //! DeepSeek's marks. V3.1 writes `<｜tool▁call▁begin｜>NAME<｜tool▁sep｜>{…}<｜tool▁call▁end｜>`; V3 and R1 write the word
 //! `function` there, and the name and the arguments, fenced as code, behind the second mark.
 
-use crate::text::{
-    marks::Marks,
-    tools::{
-        Parser, Sink,
-        json::{Extent, JsonValue},
-    },
-};
+use crate::text::marks::Marks;
+use crate::text::tools::Parser;
+use crate::text::tools::Sink;
+use crate::text::tools::json::Extent;
+use crate::text::tools::json::JsonValue;
 
 const CALLS: &str = "<｜tool▁calls▁begin｜>";
 const CALLS_END: &str = "<｜tool▁calls▁end｜>";

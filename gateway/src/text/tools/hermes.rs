@@ -1,12 +1,10 @@
 //! `<tool_call>{"name": "f", "arguments": {…}}</tool_call>`, with a list of such objects allowed between the marks.
 
-use crate::text::{
-    marks::Marks,
-    tools::{
-        Parser, Sink,
-        json::{CallObject, Reading},
-    },
-};
+use crate::text::marks::Marks;
+use crate::text::tools::Parser;
+use crate::text::tools::Sink;
+use crate::text::tools::json::CallObject;
+use crate::text::tools::json::Reading;
 
 const OPEN: &str = "<tool_call>";
 const CLOSE: &str = "</tool_call>";

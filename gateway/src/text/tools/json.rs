@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use crate::text::tools::{Sink, Tool};
+use crate::text::tools::Sink;
+use crate::text::tools::Tool;
 
 /// Where a character stands that was given to [`JsonValue::push`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

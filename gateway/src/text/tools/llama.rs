@@ -5,13 +5,12 @@
 
 use std::sync::Arc;
 
-use crate::text::{
-    marks::Marks,
-    tools::{
-        Parser, Sink, Tool,
-        json::{CallObject, Reading},
-    },
-};
+use crate::text::marks::Marks;
+use crate::text::tools::Parser;
+use crate::text::tools::Sink;
+use crate::text::tools::Tool;
+use crate::text::tools::json::CallObject;
+use crate::text::tools::json::Reading;
 
 pub(super) const MARKS: &[&str] = &["<|python_tag|>"];
 

@@ -1,13 +1,13 @@
 //! `[TOOL_CALLS]`, then a JSON list of calls (Mistral 7B v0.3, Nemo) or a name and its arguments, with or without marks
 //! between the two: `[TOOL_CALLS]f[CALL_ID]a1b2c3d4e[ARGS]{…}` (Mistral Small 3, Magistral, Devstral).
 
-use crate::text::{
-    marks::Marks,
-    tools::{
-        Parser, Sink,
-        json::{CallObject, Extent, JsonValue, Reading},
-    },
-};
+use crate::text::marks::Marks;
+use crate::text::tools::Parser;
+use crate::text::tools::Sink;
+use crate::text::tools::json::CallObject;
+use crate::text::tools::json::Extent;
+use crate::text::tools::json::JsonValue;
+use crate::text::tools::json::Reading;
 
 const CALLS: &str = "[TOOL_CALLS]";
 const ID: &str = "[CALL_ID]";

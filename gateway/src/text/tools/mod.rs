@@ -15,12 +15,17 @@ mod qwen_coder;
 mod tests;
 mod values;
 
-use std::{fmt::Debug, str::FromStr, sync::Arc};
+use std::fmt::Debug;
+use std::str::FromStr;
+use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
+use serde::Serialize;
 use serde_json::Value as Json;
 
-use crate::text::{CallPiece, Piece, UnknownParser};
+use crate::text::CallPiece;
+use crate::text::Piece;
+use crate::text::UnknownParser;
 
 /// A tool that a model may call.
 #[derive(Debug, Clone, PartialEq)]

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use crate::text::{
-    marks::Marks,
-    tools::{Parser, Sink, Tool, values::Values},
-};
+use crate::text::marks::Marks;
+use crate::text::tools::Parser;
+use crate::text::tools::Sink;
+use crate::text::tools::Tool;
+use crate::text::tools::values::Values;
 
 const OPEN: &str = "<tool_call>";
 const CLOSE: &str = "</tool_call>";

@@ -3,10 +3,11 @@
 use serde_json::json;
 
 use super::*;
-use crate::{
-    prompt::spell::{spell, spelt_in},
-    text::{Answer, ToolCall, Transcript},
-};
+use crate::prompt::spell::spell;
+use crate::prompt::spell::spelt_in;
+use crate::text::Answer;
+use crate::text::ToolCall;
+use crate::text::Transcript;
 
 fn all() -> impl Iterator<Item = ToolFormat> {
     ToolFormat::NAMES.into_iter().map(|(_, format)| format)

@@ -7,7 +7,8 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use crate::text::tools::{Sink, Tool};
+use crate::text::tools::Sink;
+use crate::text::tools::Tool;
 
 /// The arguments of one call after the other.
 #[derive(Debug)]

@@ -2,7 +2,8 @@
 
 use proptest::prelude::*;
 
-use super::{super::batch::page_sum, *};
+use super::super::batch::page_sum;
+use super::*;
 
 /// Copies within one buffer, at these places in it, and compares with the plain way.
 fn same_as_plain(len: usize, from: usize, to: usize) {

@@ -3,13 +3,27 @@
 //! Called by [`super::page`] alone. The hash is the long form of XXH3 (more than 240 bytes, seed 0) as its specification
 //! defines it: eight 64-bit lanes take one stripe of 64 bytes at a time; after sixteen stripes they are scrambled.
 
-use std::arch::x86_64::{
-    __m256i, _MM_HINT_T0, _mm_prefetch, _mm256_add_epi64, _mm256_loadu_si256, _mm256_mul_epu32, _mm256_set1_epi64x,
-    _mm256_shuffle_epi32, _mm256_slli_epi64, _mm256_srli_epi64, _mm256_storeu_si256, _mm256_stream_si256,
-    _mm256_xor_si256,
-};
+use std::arch::x86_64::__m256i;
+use std::arch::x86_64::_MM_HINT_T0;
+use std::arch::x86_64::_mm_prefetch;
+use std::arch::x86_64::_mm256_add_epi64;
+use std::arch::x86_64::_mm256_loadu_si256;
+use std::arch::x86_64::_mm256_mul_epu32;
+use std::arch::x86_64::_mm256_set1_epi64x;
+use std::arch::x86_64::_mm256_shuffle_epi32;
+use std::arch::x86_64::_mm256_slli_epi64;
+use std::arch::x86_64::_mm256_srli_epi64;
+use std::arch::x86_64::_mm256_storeu_si256;
+use std::arch::x86_64::_mm256_stream_si256;
+use std::arch::x86_64::_mm256_xor_si256;
 
-use crate::hash::xxh3::{AVALANCHE, PRIME_1, PRIME_2, PRIME_3, PRIME_4, PRIME_5, SECRET};
+use crate::hash::xxh3::AVALANCHE;
+use crate::hash::xxh3::PRIME_1;
+use crate::hash::xxh3::PRIME_2;
+use crate::hash::xxh3::PRIME_3;
+use crate::hash::xxh3::PRIME_4;
+use crate::hash::xxh3::PRIME_5;
+use crate::hash::xxh3::SECRET;
 
 const STRIPE: usize = 64;
 const BLOCK: usize = 16 * STRIPE;

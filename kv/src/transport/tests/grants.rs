@@ -1,15 +1,16 @@
 //! Shell: Grants against a model, and what one batch may be.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
+use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::super::{
-    batch::{Verifier, segments},
-    grant::Ask,
-    *,
-};
-use super::{Instant, token};
+use super::super::batch::Verifier;
+use super::super::batch::segments;
+use super::super::grant::Ask;
+use super::super::*;
+use super::Instant;
+use super::token;
 
 fn ask() -> Ask {
     Ask { token: token(1), direction: Direction::Pull, region: RegionId(0) }

@@ -1,10 +1,14 @@
 //! Aliasing and data-race tests for regions. They use no sockets or memfds, so Miri can run them.
 
-use std::{collections::BTreeSet, ops::Range, thread};
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::thread;
 
 use proptest::prelude::*;
 
-use super::super::{Region, RegionGuard, TransferError};
+use super::super::Region;
+use super::super::RegionGuard;
+use super::super::TransferError;
 
 fn try_lock(region: &Region, reads: &[Range<u64>], writes: &[Range<u64>]) -> Result<RegionGuard, TransferError> {
     region.lock_while(reads.to_vec(), writes.to_vec(), || Err(TransferError::Timeout))

@@ -5,15 +5,22 @@ mod memory;
 mod peer;
 mod wire;
 
-use std::{
-    sync::Arc,
-    sync::atomic::{AtomicUsize, Ordering},
-    time::{Duration, Instant},
-};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::time::Instant;
 
 use rustix::process::Signal;
 
-use self::peer::{Peer, REGION_BYTES, SPARSE_BYTES, Way, fabric, fabric_for, pattern, token};
+use self::peer::Peer;
+use self::peer::REGION_BYTES;
+use self::peer::SPARSE_BYTES;
+use self::peer::Way;
+use self::peer::fabric;
+use self::peer::fabric_for;
+use self::peer::pattern;
+use self::peer::token;
 use super::*;
 
 const PAGE: usize = 16 << 10;
@@ -409,7 +416,8 @@ fn mem_moves_pages_within_a_process_and_sees_the_owner_end() {
 
 #[test]
 fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
-    use std::io::{Read, Write};
+    use std::io::Read;
+    use std::io::Write;
     let (_ours, theirs, remote, descriptor) = pair();
     let batch = endless(&remote, &descriptor, Direction::Pull, token(1));
     let mut socket = std::net::TcpStream::connect(descriptor.socket(TransportKind::Tcp).unwrap()).unwrap();
@@ -451,7 +459,8 @@ fn the_best_way_is_chosen_and_another_machine_gets_tcp() {
 
 #[test]
 fn a_consumer_sees_its_pages_before_the_end_and_a_full_queue_is_busy() {
-    use std::{future::Future, task};
+    use std::future::Future;
+    use std::task;
     let (ours, _theirs, _, descriptor) = pair();
     let session = ours.connect(&descriptor, TransportKind::Mem).expect("a session");
     let local = Region::shared("local", SPARSE_BYTES).expect("memory");

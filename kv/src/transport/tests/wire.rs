@@ -2,10 +2,14 @@
 
 use proptest::prelude::*;
 
-use super::super::{
-    proto::{ANSWER, HEADER, Header, Op, Request, answer, read_answer},
-    *,
-};
+use super::super::proto::ANSWER;
+use super::super::proto::HEADER;
+use super::super::proto::Header;
+use super::super::proto::Op;
+use super::super::proto::Request;
+use super::super::proto::answer;
+use super::super::proto::read_answer;
+use super::super::*;
 
 fn read(bytes: &[u8]) -> Result<Request, Refusal> {
     let (header, body) = bytes.split_at(HEADER);

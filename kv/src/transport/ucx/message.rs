@@ -5,21 +5,25 @@
 //! too, and the bytes are read once more for their hash; here they go from UCX's own memory into place and into the hash at
 //! once. Never: takes a message that is not the one expected next. Bounds: `MESSAGE_BYTES` a message, `WINDOW` under way.
 
-use std::{cell::RefCell, collections::VecDeque, hash::Hasher};
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::hash::Hasher;
 
 use twox_hash::XxHash3_64;
-use ucx_sys::{Endpoint, Fault, Request};
+use ucx_sys::Endpoint;
+use ucx_sys::Fault;
+use ucx_sys::Request;
 
-use super::{
-    super::{
-        batch::{Checksums, Verifier},
-        copy,
-        error::{Refusal, TransferError},
-        region::{Region, RegionGuard},
-        stream::PageList,
-    },
-    WINDOW, failed,
-};
+use super::super::batch::Checksums;
+use super::super::batch::Verifier;
+use super::super::copy;
+use super::super::error::Refusal;
+use super::super::error::TransferError;
+use super::super::region::Region;
+use super::super::region::RegionGuard;
+use super::super::stream::PageList;
+use super::WINDOW;
+use super::failed;
 
 /// Bytes of a page in one message at most. With its header a message fits one piece of UCX's shared memory
 /// ([`super::PIECE_BYTES`]), so that it is not put together in a third place.

@@ -22,29 +22,34 @@ mod talk;
 mod tests;
 mod wire;
 
-use std::{
-    fmt,
-    net::SocketAddr,
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::fmt;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
 
-use ucx_sys::{Context, Fault, Library, Memory};
+use ucx_sys::Context;
+use ucx_sys::Fault;
+use ucx_sys::Library;
+use ucx_sys::Memory;
 
-use self::{
-    offer::{Reach, Window},
-    wire::UcxWire,
-};
-use super::{
-    Transport,
-    batch::RegionId,
-    descriptor::{Descriptor, Offer, TransportKind},
-    error::TransferError,
-    host::{Host, PROBE, PROBE_BYTES},
-    lane::Lanes,
-    region::Region,
-    session::Session,
-};
+use self::offer::Reach;
+use self::offer::Window;
+use self::wire::UcxWire;
+use super::Transport;
+use super::batch::RegionId;
+use super::descriptor::Descriptor;
+use super::descriptor::Offer;
+use super::descriptor::TransportKind;
+use super::error::TransferError;
+use super::host::Host;
+use super::host::PROBE;
+use super::host::PROBE_BYTES;
+use super::lane::Lanes;
+use super::region::Region;
+use super::session::Session;
 
 /// The lanes unless somebody chose: all but TCP, and but the kernel's copies between processes, which cost more than UCX's
 /// own shared memory.

@@ -5,7 +5,9 @@
 //!
 //! `<control address>/<base>/<key>/<probe's base>/<probe's key>`, all but the first in hexadecimal.
 
-use std::{fmt, net::SocketAddr, str::FromStr};
+use std::fmt;
+use std::net::SocketAddr;
+use std::str::FromStr;
 
 use super::super::error::Refusal;
 

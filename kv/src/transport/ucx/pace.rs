@@ -3,18 +3,18 @@
 //! Called by the serving side's threads and by sessions. A peer answers within a microsecond while both spin, and an idle worker
 //! costs nothing.
 
-use std::{os::fd::BorrowedFd, thread, time::Instant};
+use std::os::fd::BorrowedFd;
+use std::thread;
+use std::time::Instant;
 
 use rustix::event::PollFlags;
 use ucx_sys::Worker;
 
-use super::{
-    super::{
-        error::TransferError,
-        wait::{Bounds, SPIN, wait_any},
-    },
-    local,
-};
+use super::super::error::TransferError;
+use super::super::wait::Bounds;
+use super::super::wait::SPIN;
+use super::super::wait::wait_any;
+use super::local;
 
 /// What one turn was.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

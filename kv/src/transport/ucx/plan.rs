@@ -3,7 +3,8 @@
 //! Called by the wire. Pure. Bounds: `PIECE_BYTES` an operation, so that a deadline, a cancellation or an ended lease is
 //! never far behind.
 
-use super::super::batch::{Page, Segment};
+use super::super::batch::Page;
+use super::super::batch::Segment;
 
 /// Bytes of one operation at most.
 const PIECE_BYTES: u32 = 1 << 20;

@@ -4,22 +4,29 @@
 //! ever: it would spin and grow. Here all of that, and whatever the peer's last writes still wanted, goes with the
 //! connection. Never: touches memory by itself; the peer's operations do, inside UCX.
 
-use std::{os::fd::BorrowedFd, rc::Rc, sync::Arc};
+use std::os::fd::BorrowedFd;
+use std::rc::Rc;
+use std::sync::Arc;
 
-use ucx_sys::{Endpoint, Worker};
+use ucx_sys::Endpoint;
+use ucx_sys::Worker;
 
-use super::{
-    super::{
-        error::{Refusal, TransferError},
-        host::Serving,
-        lane::{Job, Lane, Lanes},
-        region::RegionGuard,
-        wait::{Bounds, readable},
-    },
-    Node, failed, local,
-    message::{Inbox, send_pages},
-    pace::{Pace, Turn},
-};
+use super::super::error::Refusal;
+use super::super::error::TransferError;
+use super::super::host::Serving;
+use super::super::lane::Job;
+use super::super::lane::Lane;
+use super::super::lane::Lanes;
+use super::super::region::RegionGuard;
+use super::super::wait::Bounds;
+use super::super::wait::readable;
+use super::Node;
+use super::failed;
+use super::local;
+use super::message::Inbox;
+use super::message::send_pages;
+use super::pace::Pace;
+use super::pace::Turn;
 
 /// Turns with work between two looks at the connection.
 const LOOK_EVERY: usize = 16;

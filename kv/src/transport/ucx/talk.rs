@@ -7,20 +7,25 @@
 
 use std::os::fd::AsFd;
 
-use super::{
-    super::{
-        batch::{Batch, Checksums, Direction},
-        error::TransferError,
-        proto::{Op, Request},
-        tcp::{answered, request},
-        transfer::Progress,
-        wait::{Bounds, hung_up, readable, send},
-    },
-    failed,
-    message::send_pages,
-    pace::{Pace, Turn},
-    wire::{LOOK_EVERY, Link},
-};
+use super::super::batch::Batch;
+use super::super::batch::Checksums;
+use super::super::batch::Direction;
+use super::super::error::TransferError;
+use super::super::proto::Op;
+use super::super::proto::Request;
+use super::super::tcp::answered;
+use super::super::tcp::request;
+use super::super::transfer::Progress;
+use super::super::wait::Bounds;
+use super::super::wait::hung_up;
+use super::super::wait::readable;
+use super::super::wait::send;
+use super::failed;
+use super::message::send_pages;
+use super::pace::Pace;
+use super::pace::Turn;
+use super::wire::LOOK_EVERY;
+use super::wire::Link;
 
 /// A batch on its way.
 pub(super) struct Talk<'a> {

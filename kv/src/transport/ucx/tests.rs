@@ -2,11 +2,10 @@
 
 use proptest::prelude::*;
 
-use super::{
-    super::batch::Page,
-    offer::{Reach, Window},
-    plan::pieces,
-};
+use super::super::batch::Page;
+use super::offer::Reach;
+use super::offer::Window;
+use super::plan::pieces;
 
 fn window() -> impl Strategy<Value = Window> {
     (any::<u64>(), prop::collection::vec(any::<u8>(), 1..60)).prop_map(|(base, key)| Window { base, key })

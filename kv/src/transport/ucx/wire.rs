@@ -5,39 +5,54 @@
 //! goes before the call returns: requests, endpoint, worker; the control connection goes last, because its end tells the
 //! owner that the pages are quiet. The next batch builds anew. Bounds: `WINDOW` operations under way.
 
-use std::{
-    collections::{HashMap, VecDeque},
-    net::SocketAddr,
-    os::fd::{AsFd, OwnedFd},
-    rc::Rc,
-    sync::Arc,
-};
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+use std::sync::Arc;
 
-use ucx_sys::{Endpoint, Memory, RemoteKey, Request, Worker};
+use ucx_sys::Endpoint;
+use ucx_sys::Memory;
+use ucx_sys::RemoteKey;
+use ucx_sys::Request;
+use ucx_sys::Worker;
 
-use super::{
-    super::{
-        batch::{Batch, Checksums, Direction, RegionId, Segment},
-        error::{Refusal, TransferError},
-        grant::GrantToken,
-        host::PROBE,
-        proto::{self, ADDRESS_MAX, Op},
-        region::RegionGuard,
-        session::Wire,
-        shm::Begun,
-        sockets,
-        stream::Intake,
-        tcp::answered,
-        transfer::Progress,
-        wait::{hung_up, readable, receive, send},
-    },
-    Node, WINDOW, failed, local,
-    message::Inbox,
-    offer::Window,
-    pace::{Pace, Turn},
-    plan::pieces,
-    talk::{Failed, Talk},
-};
+use super::super::batch::Batch;
+use super::super::batch::Checksums;
+use super::super::batch::Direction;
+use super::super::batch::RegionId;
+use super::super::batch::Segment;
+use super::super::error::Refusal;
+use super::super::error::TransferError;
+use super::super::grant::GrantToken;
+use super::super::host::PROBE;
+use super::super::proto::ADDRESS_MAX;
+use super::super::proto::Op;
+use super::super::proto;
+use super::super::region::RegionGuard;
+use super::super::session::Wire;
+use super::super::shm::Begun;
+use super::super::sockets;
+use super::super::stream::Intake;
+use super::super::tcp::answered;
+use super::super::transfer::Progress;
+use super::super::wait::hung_up;
+use super::super::wait::readable;
+use super::super::wait::receive;
+use super::super::wait::send;
+use super::Node;
+use super::WINDOW;
+use super::failed;
+use super::local;
+use super::message::Inbox;
+use super::offer::Window;
+use super::pace::Pace;
+use super::pace::Turn;
+use super::plan::pieces;
+use super::talk::Failed;
+use super::talk::Talk;
 
 /// Operations or turns between two looks at deadline, cancellation, lease and peer.
 pub(super) const LOOK_EVERY: usize = 32;

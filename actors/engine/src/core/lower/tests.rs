@@ -1,24 +1,28 @@
 //! The engine with tiers below its device, over a backend whose memory tells a wrong block from a right one.
 
-use std::{
-    collections::HashMap,
-    io,
-    path::Path,
-    sync::{Arc, Condvar, Mutex},
-    time::{Duration, Instant},
-};
+use std::collections::HashMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::Condvar;
+use std::sync::Mutex;
+use std::time::Duration;
+use std::time::Instant;
 
-use starling_ids::{ModelId, TokenId};
-use starling_kv::{
-    hash::HashSeed,
-    tier::{BlockFile, DiskOptions, TierOptions},
-};
+use starling_ids::ModelId;
+use starling_ids::TokenId;
+use starling_kv::hash::HashSeed;
+use starling_kv::tier::BlockFile;
+use starling_kv::tier::DiskOptions;
+use starling_kv::tier::TierOptions;
 
 use super::super::*;
-use crate::{
-    backend::BlockSlot,
-    contract::{EngineLimits, FinishReason, ModelCard, SamplingParams, StopParams},
-};
+use crate::backend::BlockSlot;
+use crate::contract::EngineLimits;
+use crate::contract::FinishReason;
+use crate::contract::ModelCard;
+use crate::contract::SamplingParams;
+use crate::contract::StopParams;
 
 const BLOCK: usize = 4;
 /// Bytes that the memory keeps for each token: the digest before it, the token, the digest after it, and a pattern.

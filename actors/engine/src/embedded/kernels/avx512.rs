@@ -7,15 +7,21 @@
 
 use std::arch::x86_64::*;
 
-use super::{
-    Columns, ColumnsOut, Kernels, avx2,
-    generic::{self, Attend, AttendScratch},
-    prefetch,
-};
-use crate::embedded::{
-    quant::BLOCK,
-    repack::{Form, PANEL_ROWS, Q4_NUMBERS, Q8_NUMBERS, STEP, VECTOR},
-};
+use super::Columns;
+use super::ColumnsOut;
+use super::Kernels;
+use super::avx2;
+use super::generic::Attend;
+use super::generic::AttendScratch;
+use super::generic;
+use super::prefetch;
+use crate::embedded::quant::BLOCK;
+use crate::embedded::repack::Form;
+use crate::embedded::repack::PANEL_ROWS;
+use crate::embedded::repack::Q4_NUMBERS;
+use crate::embedded::repack::Q8_NUMBERS;
+use crate::embedded::repack::STEP;
+use crate::embedded::repack::VECTOR;
 
 /// Steps of four columns in a block.
 const STEPS: usize = BLOCK / STEP;

@@ -5,7 +5,9 @@
 //! modulo 16 and fold them in halves.
 //! Called by the versions of the kernels. Pure.
 
-use super::{super::quant::BLOCK, ColumnsOut, word_place};
+use super::super::quant::BLOCK;
+use super::ColumnsOut;
+use super::word_place;
 use crate::loader::Activations;
 
 /// Partial sums of every sum across a row.

@@ -14,12 +14,15 @@ mod scalar;
 mod selfcheck;
 pub(super) mod speed;
 
-use self::generic::{Attend, AttendScratch};
-use super::{
-    quant::BLOCK,
-    repack::{Form, PANEL_ROWS, Panel, STEP},
-};
-use crate::loader::{Activations, KernelChoice};
+use self::generic::Attend;
+use self::generic::AttendScratch;
+use super::quant::BLOCK;
+use super::repack::Form;
+use super::repack::PANEL_ROWS;
+use super::repack::Panel;
+use super::repack::STEP;
+use crate::loader::Activations;
+use crate::loader::KernelChoice;
 
 /// Activations as the kernels read them: numbers of 8 or 16 bits, a scale and a sum for each block of 32 of each
 /// column. All are ordered `[block][column]`.
@@ -51,7 +54,8 @@ const PREFETCH: usize = 2048;
 #[cfg(target_arch = "x86_64")]
 #[inline(always)]
 fn prefetch(block: &[u8]) {
-    use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+    use std::arch::x86_64::_MM_HINT_T0;
+    use std::arch::x86_64::_mm_prefetch;
     for line in (0..block.len()).step_by(64) {
         // SAFETY: a hint, which touches no memory: any address is allowed.
         unsafe { _mm_prefetch::<_MM_HINT_T0>(block.as_ptr().wrapping_add(PREFETCH + line).cast()) };

@@ -5,18 +5,22 @@
 
 use half::f16;
 
-use super::{
-    Columns, ColumnsOut, Kernels,
-    generic::{self, Attend, AttendScratch, Simd},
-    word_place,
-};
-use crate::{
-    embedded::{
-        quant::BLOCK,
-        repack::{Form, PANEL_ROWS, Q4_NUMBERS, Q8_NUMBERS, STEP, VECTOR},
-    },
-    loader::Activations,
-};
+use super::Columns;
+use super::ColumnsOut;
+use super::Kernels;
+use super::generic::Attend;
+use super::generic::AttendScratch;
+use super::generic::Simd;
+use super::generic;
+use super::word_place;
+use crate::embedded::quant::BLOCK;
+use crate::embedded::repack::Form;
+use crate::embedded::repack::PANEL_ROWS;
+use crate::embedded::repack::Q4_NUMBERS;
+use crate::embedded::repack::Q8_NUMBERS;
+use crate::embedded::repack::STEP;
+use crate::embedded::repack::VECTOR;
+use crate::loader::Activations;
 
 /// Plain Rust.
 struct Portable;

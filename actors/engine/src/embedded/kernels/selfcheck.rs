@@ -4,14 +4,18 @@
 
 use half::f16;
 
-use super::{Columns, ColumnsOut, Kernels, generic::Attend, generic::AttendScratch};
-use crate::{
-    embedded::{
-        quant::BLOCK,
-        repack::{Form, PANEL_ROWS, Panel, Q4_NUMBERS, Q8_NUMBERS},
-    },
-    loader::Activations,
-};
+use super::Columns;
+use super::ColumnsOut;
+use super::Kernels;
+use super::generic::Attend;
+use super::generic::AttendScratch;
+use crate::embedded::quant::BLOCK;
+use crate::embedded::repack::Form;
+use crate::embedded::repack::PANEL_ROWS;
+use crate::embedded::repack::Panel;
+use crate::embedded::repack::Q4_NUMBERS;
+use crate::embedded::repack::Q8_NUMBERS;
+use crate::loader::Activations;
 
 /// A small generator, so that every start checks the same data.
 pub(super) struct Noise(pub(super) u64);

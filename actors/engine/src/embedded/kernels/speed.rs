@@ -3,22 +3,22 @@
 //! A kernel whose inner loop the compiler did not inline gives the same bits and computes several times as long, which no
 //! test of its bits sees. Called by `benches/kernels.rs`, which has the clock. Never: while anybody is served.
 
-use std::{hint::black_box, time::Duration};
+use std::hint::black_box;
+use std::time::Duration;
 
 use half::f16;
 
-use super::{
-    Columns, ColumnsOut, Kernels,
-    generic::{Attend, AttendScratch},
-    selfcheck::Noise,
-};
-use crate::{
-    embedded::{
-        quant::BLOCK,
-        repack::{Form, PANEL_ROWS, Panel},
-    },
-    loader::Activations,
-};
+use super::Columns;
+use super::ColumnsOut;
+use super::Kernels;
+use super::generic::Attend;
+use super::generic::AttendScratch;
+use super::selfcheck::Noise;
+use crate::embedded::quant::BLOCK;
+use crate::embedded::repack::Form;
+use crate::embedded::repack::PANEL_ROWS;
+use crate::embedded::repack::Panel;
+use crate::loader::Activations;
 
 /// Both versions take turns so often; the shortest time of each counts, so that what disturbs one of them does not.
 const ROUNDS: usize = 9;

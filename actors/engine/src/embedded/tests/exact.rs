@@ -2,14 +2,18 @@
 
 use starling_ids::TokenId;
 
-use super::{
-    bits, dense, feed, slots,
-    tiny::{Store, Tiny, VOCAB},
-};
-use crate::{
-    backend::{Backend, Batch, BatchItem},
-    loader::{Activations, KernelChoice},
-};
+use super::bits;
+use super::dense;
+use super::feed;
+use super::slots;
+use super::tiny::Store;
+use super::tiny::Tiny;
+use super::tiny::VOCAB;
+use crate::backend::Backend;
+use crate::backend::Batch;
+use crate::backend::BatchItem;
+use crate::loader::Activations;
+use crate::loader::KernelChoice;
 
 fn prompt(seed: u32, len: usize) -> Vec<TokenId> {
     (0..len as u32).map(|i| (i.wrapping_mul(2_654_435_761).wrapping_add(seed * 97) >> 7) % VOCAB as u32).collect()

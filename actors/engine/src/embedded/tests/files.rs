@@ -4,12 +4,28 @@ use std::fs;
 
 use serde_json::Value;
 
-use super::{
-    super::config::{RotaryScaling, rotary_angles},
-    bits, feed, slots,
-    tiny::{BASE, CONTEXT, DIM, EPSILON, FFN, HEADS, HIDDEN, KV_HEADS, LAYERS, Store, Tensor, Tiny, VOCAB, load},
-};
-use crate::loader::{KernelChoice, LoadError, LoadedModel};
+use super::super::config::RotaryScaling;
+use super::super::config::rotary_angles;
+use super::bits;
+use super::feed;
+use super::slots;
+use super::tiny::BASE;
+use super::tiny::CONTEXT;
+use super::tiny::DIM;
+use super::tiny::EPSILON;
+use super::tiny::FFN;
+use super::tiny::HEADS;
+use super::tiny::HIDDEN;
+use super::tiny::KV_HEADS;
+use super::tiny::LAYERS;
+use super::tiny::Store;
+use super::tiny::Tensor;
+use super::tiny::Tiny;
+use super::tiny::VOCAB;
+use super::tiny::load;
+use crate::loader::KernelChoice;
+use crate::loader::LoadError;
+use crate::loader::LoadedModel;
 
 const TOKENS: [u32; 40] = [
     5, 17, 3, 298, 40, 41, 42, 7, 7, 7, 100, 2, 55, 250, 1, 9, 31, 64, 128, 255, 11, 13, 19, 23, 29, 37, 43, 47, 53,

@@ -1,18 +1,20 @@
 //! Guides over the default model, which by itself rarely says what a program can read.
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-use super::{
-    super::EmbeddedModel,
-    real_model::{model, request, run},
-};
-use crate::{
-    contract::{Engine, FinishReason, SamplingParams, SequenceRequest},
-    guide::Guide,
-    loader::LoadedModel,
-};
+use super::super::EmbeddedModel;
+use super::real_model::model;
+use super::real_model::request;
+use super::real_model::run;
+use crate::contract::Engine;
+use crate::contract::FinishReason;
+use crate::contract::SamplingParams;
+use crate::contract::SequenceRequest;
+use crate::guide::Guide;
+use crate::loader::LoadedModel;
 
 const SEEDS: u64 = 20;
 

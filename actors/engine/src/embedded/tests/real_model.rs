@@ -1,22 +1,36 @@
 //! Tests over the default model, which `make model` brings.
 
-use std::{collections::HashMap, path::PathBuf};
+use std::collections::HashMap;
+use std::path::PathBuf;
 
 use serde::Deserialize;
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-use super::{
-    super::{EmbeddedModel, gguf::Gguf, tokenizer::GgufTokenizer},
-    bits, dense, feed, slots,
-    tiny::tokenizer_gguf,
-};
-use crate::{
-    backend::{Backend, Batch, BatchItem},
-    contract::{Engine, FinishReason, SampledToken, SamplingParams, SequenceId, SequenceRequest, StopParams},
-    hub::HubFolder,
-    loader::{Activations, EngineKind, KernelChoice, LoadedModel, ModelOptions},
-};
+use super::super::EmbeddedModel;
+use super::super::gguf::Gguf;
+use super::super::tokenizer::GgufTokenizer;
+use super::bits;
+use super::dense;
+use super::feed;
+use super::slots;
+use super::tiny::tokenizer_gguf;
+use crate::backend::Backend;
+use crate::backend::Batch;
+use crate::backend::BatchItem;
+use crate::contract::Engine;
+use crate::contract::FinishReason;
+use crate::contract::SampledToken;
+use crate::contract::SamplingParams;
+use crate::contract::SequenceId;
+use crate::contract::SequenceRequest;
+use crate::contract::StopParams;
+use crate::hub::HubFolder;
+use crate::loader::Activations;
+use crate::loader::EngineKind;
+use crate::loader::KernelChoice;
+use crate::loader::LoadedModel;
+use crate::loader::ModelOptions;
 
 /// Where the default model is, as `make model` leaves it: the publisher's own weights.
 fn model_path() -> PathBuf {

@@ -1,17 +1,22 @@
 //! A made-up Llama model of a few thousand weights, written as a GGUF file and as a Hugging Face folder.
 
-use std::{
-    collections::BTreeMap,
-    fs,
-    path::{Path, PathBuf},
-};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::path::PathBuf;
 
 use half::f16;
-use safetensors::{Dtype, tensor::TensorView};
-use serde_json::{Value, json};
+use safetensors::Dtype;
+use safetensors::tensor::TensorView;
+use serde_json::Value;
+use serde_json::json;
 
 use super::super::EmbeddedModel;
-use crate::loader::{Activations, EngineKind, KernelChoice, LoadError, ModelOptions};
+use crate::loader::Activations;
+use crate::loader::EngineKind;
+use crate::loader::KernelChoice;
+use crate::loader::LoadError;
+use crate::loader::ModelOptions;
 
 pub(super) const LAYERS: usize = 2;
 pub(super) const HIDDEN: usize = 64;

@@ -5,7 +5,8 @@
 
 use std::fmt::Write;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 
 use super::Dialect;
 use crate::guide::Guide;

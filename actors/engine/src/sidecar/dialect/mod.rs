@@ -15,15 +15,17 @@ mod vllm;
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 
-use super::{Dialect, words::Words};
-use crate::{
-    bundle::Drawing,
-    contract::{SampledToken, SequenceFault, SequenceRequest},
-};
+use super::Dialect;
+use super::words::Words;
+use crate::bundle::Drawing;
+use crate::contract::SampledToken;
+use crate::contract::SequenceFault;
+use crate::contract::SequenceRequest;
 
 /// One HTTP call.
 #[derive(Debug, Clone, PartialEq)]

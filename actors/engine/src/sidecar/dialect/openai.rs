@@ -6,10 +6,20 @@
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 
-use super::{Call, Chunk, End, Reader, Setting, count, draw_seed, fault, plain};
-use crate::{contract::SequenceRequest, sidecar::words::Words};
+use super::Call;
+use super::Chunk;
+use super::End;
+use super::Reader;
+use super::Setting;
+use super::count;
+use super::draw_seed;
+use super::fault;
+use super::plain;
+use crate::contract::SequenceRequest;
+use crate::sidecar::words::Words;
 
 pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Result<Call, String> {
     let (sampling, stop) = (&request.sampling, &request.stop);

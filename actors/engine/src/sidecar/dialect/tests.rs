@@ -2,16 +2,19 @@
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use serde_json::json;
 use starling_kv::hash::HashSeed;
 
 use super::*;
-use crate::{
-    contract::{SamplingParams, SequenceId, StopParams, TokenLogprob},
-    guide::Guide,
-    loader::LoadedModel,
-    sidecar::tests::{request, simulated},
-};
+use crate::contract::SamplingParams;
+use crate::contract::SequenceId;
+use crate::contract::StopParams;
+use crate::contract::TokenLogprob;
+use crate::guide::Guide;
+use crate::loader::LoadedModel;
+use crate::sidecar::tests::request;
+use crate::sidecar::tests::simulated;
 
 const SEED: HashSeed = HashSeed(5);
 

@@ -3,11 +3,26 @@
 //! How many prompt tokens were cached comes with the usage at the end, from a server with `--enable-prompt-tokens-details`.
 //! A priority is not sent: servers that do not schedule by it refuse it.
 
-use serde_json::{Map, Value, json};
+use serde_json::Map;
+use serde_json::Value;
+use serde_json::json;
 use starling_ids::TokenId;
 
-use super::{Call, Chunk, End, Reader, Setting, count, draw_seed, fault, salt, token, tokens, tokens_min};
-use crate::contract::{SampledToken, SequenceRequest, TokenLogprob};
+use super::Call;
+use super::Chunk;
+use super::End;
+use super::Reader;
+use super::Setting;
+use super::count;
+use super::draw_seed;
+use super::fault;
+use super::salt;
+use super::token;
+use super::tokens;
+use super::tokens_min;
+use crate::contract::SampledToken;
+use crate::contract::SequenceRequest;
+use crate::contract::TokenLogprob;
 
 pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Call {
     let (sampling, stop) = (&request.sampling, &request.stop);

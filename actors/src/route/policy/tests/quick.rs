@@ -2,8 +2,10 @@
 
 use proptest::prelude::*;
 
-use super::{super::pickers, *};
-use crate::route::queue::rooms::{Need, Rooms};
+use super::super::pickers;
+use super::*;
+use crate::route::queue::rooms::Need;
+use crate::route::queue::rooms::Rooms;
 
 /// What a worker is made of: running, waiting, prompt tokens queued, blocks taken, speed, places.
 type Made = (u32, u32, u64, u32, u32, u32);

@@ -1,17 +1,16 @@
 //! Blocks on a worker's own slower tiers, in the cost and in what is told of it.
 
 use proptest::prelude::*;
-use starling_kv::{
-    events::KvEvent,
-    index::{IndexLimits, PrefixIndex, Tier},
-};
+use starling_kv::events::KvEvent;
+use starling_kv::index::IndexLimits;
+use starling_kv::index::PrefixIndex;
+use starling_kv::index::Tier;
 
 use super::*;
-use crate::route::{
-    below::{Below, TierRates},
-    receipt::Judged,
-    split::KvLink,
-};
+use crate::route::below::Below;
+use crate::route::below::TierRates;
+use crate::route::receipt::Judged;
+use crate::route::split::KvLink;
 
 const RATES: Rates = Rates { prefill_ms_per_token: 0.25, decode_ms_per_sequence: 0.1, step_ms: 2.0 };
 /// Beside them a block takes 4 ms to compute.

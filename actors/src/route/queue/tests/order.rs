@@ -4,10 +4,9 @@ use std::collections::HashMap;
 
 use proptest::prelude::*;
 
-use super::{
-    super::order::{FRONT, MORE},
-    *,
-};
+use super::super::order::FRONT;
+use super::super::order::MORE;
+use super::*;
 
 #[test]
 fn inside_a_tenant_the_earliest_deadline_or_the_smallest_miss_goes_first() {

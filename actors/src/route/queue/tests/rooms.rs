@@ -2,11 +2,14 @@
 
 use proptest::prelude::*;
 
-use super::{super::rooms::Need, *};
+use super::super::rooms::Need;
+use super::*;
 
 #[test]
 fn a_worker_is_taken_by_its_batch_what_is_ahead_and_the_prompts_that_wait() {
-    use crate::route::fleet::{Fleet, Heard, Places};
+    use crate::route::fleet::Fleet;
+    use crate::route::fleet::Heard;
+    use crate::route::fleet::Places;
     let worker = starling_ids::WorkerId { node: starling_ids::NodeId::new("n").expect("name"), index: 0 };
     let mut fleet = Fleet::default();
     let places = Places { sequences: 8, waiting: 16, step_tokens: 512, blocks: 4_096, ..Places::default() };
@@ -32,7 +35,9 @@ fn a_worker_is_taken_by_its_batch_what_is_ahead_and_the_prompts_that_wait() {
 
 #[test]
 fn a_worker_is_taken_by_the_blocks_that_are_pinned_promised_and_waited_for() {
-    use crate::route::fleet::{Fleet, Heard, Places};
+    use crate::route::fleet::Fleet;
+    use crate::route::fleet::Heard;
+    use crate::route::fleet::Places;
     let worker = starling_ids::WorkerId { node: starling_ids::NodeId::new("n").expect("name"), index: 0 };
     let mut fleet = Fleet::default();
     let places = Places { sequences: 8, waiting: 16, step_tokens: 512, blocks: 200, ..Places::default() };
@@ -109,11 +114,12 @@ proptest! {
 /// behind prompts that nobody had to compute.
 #[test]
 fn running_requests_that_move_do_not_wait_behind_each_others_prompts() {
-    use crate::route::{
-        desk::{Ask, Desk},
-        fleet::{Heard, Places, Standing},
-        policy::PolicyConfig,
-    };
+    use crate::route::desk::Ask;
+    use crate::route::desk::Desk;
+    use crate::route::fleet::Heard;
+    use crate::route::fleet::Places;
+    use crate::route::fleet::Standing;
+    use crate::route::policy::PolicyConfig;
     let worker = |index| starling_ids::WorkerId { node: starling_ids::NodeId::new("n").expect("name"), index };
     let life = starling_ids::Incarnation(1);
     let mut desk = Desk::new(PolicyConfig::default().build().expect("composed"), 3)

@@ -4,10 +4,9 @@ use std::collections::HashMap;
 
 use proptest::prelude::*;
 
-use super::{
-    super::order::{FRONT, MORE},
-    *,
-};
+use super::super::order::FRONT;
+use super::super::order::MORE;
+use super::*;
 
 #[derive(Debug, Clone)]
 enum Step {

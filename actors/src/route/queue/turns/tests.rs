@@ -1,19 +1,22 @@
-use std::{cell::RefCell, collections::HashMap};
+use std::cell::RefCell;
+use std::collections::HashMap;
 
-use starling_ids::{Incarnation, NodeId, RequestId};
-use starling_kv::{
-    events::KvEvent,
-    index::{IndexLimits, PrefixIndex},
-};
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_ids::RequestId;
+use starling_kv::events::KvEvent;
+use starling_kv::index::IndexLimits;
+use starling_kv::index::PrefixIndex;
 
 use super::*;
-use crate::route::{
-    fleet::{Heard, Places, Standing},
-    policy::PolicyConfig,
-    queue::{QueueConfig, rooms::HeldBack},
-    rates::Rates,
-    wishes::Wishes,
-};
+use crate::route::fleet::Heard;
+use crate::route::fleet::Places;
+use crate::route::fleet::Standing;
+use crate::route::policy::PolicyConfig;
+use crate::route::queue::QueueConfig;
+use crate::route::queue::rooms::HeldBack;
+use crate::route::rates::Rates;
+use crate::route::wishes::Wishes;
 
 const LIFE: Incarnation = Incarnation(1);
 const BLOCK: u32 = 16;

@@ -1,8 +1,10 @@
 //! Who is called down while it lives: by a node that was cut off, or by word of mouth alone.
 
-use foca::{Header, Message};
+use foca::Header;
+use foca::Message;
 
-use super::{cluster::*, *};
+use super::cluster::*;
+use super::*;
 
 /// Whether each of `others` lists each other one of them.
 fn all_listed(sim: &Sim, others: &[usize]) -> Result<(), (usize, usize)> {

@@ -1,6 +1,7 @@
 //! A cluster of drivers on a virtual clock: packets with loss, cuts in one direction or both, frozen and dead nodes.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
+use std::collections::HashMap;
 
 use super::super::*;
 

@@ -5,11 +5,24 @@
 
 use std::arch::x86_64::*;
 
-use super::{
-    super::{Columns, prefetch},
-    products::{STEPS, TILE, Unpacked, halves, load, multiplied, numbers, scaled, spread, store, tiles, widen},
-};
-use crate::embedded::repack::{Form, PANEL_ROWS, Q8_NUMBERS, VECTOR};
+use super::super::Columns;
+use super::super::prefetch;
+use super::products::STEPS;
+use super::products::TILE;
+use super::products::Unpacked;
+use super::products::halves;
+use super::products::load;
+use super::products::multiplied;
+use super::products::numbers;
+use super::products::scaled;
+use super::products::spread;
+use super::products::store;
+use super::products::tiles;
+use super::products::widen;
+use crate::embedded::repack::Form;
+use crate::embedded::repack::PANEL_ROWS;
+use crate::embedded::repack::Q8_NUMBERS;
+use crate::embedded::repack::VECTOR;
 
 /// 32 eight-bit weights as two registers of words: even bytes, odd bytes.
 #[target_feature(enable = "avx2,fma,f16c")]

@@ -7,10 +7,11 @@ mod eight_bit;
 mod products;
 
 pub(super) use self::attention::Avx2;
-use super::{
-    ColumnsOut, Kernels,
-    generic::{self, Attend, AttendScratch},
-};
+use super::ColumnsOut;
+use super::Kernels;
+use super::generic::Attend;
+use super::generic::AttendScratch;
+use super::generic;
 
 pub(super) fn kernels() -> Kernels {
     Kernels {

@@ -7,11 +7,14 @@
 
 use std::arch::x86_64::*;
 
-use super::super::{Columns, prefetch};
-use crate::embedded::{
-    quant::BLOCK,
-    repack::{Form, PANEL_ROWS, Q4_NUMBERS, STEP, VECTOR},
-};
+use super::super::Columns;
+use super::super::prefetch;
+use crate::embedded::quant::BLOCK;
+use crate::embedded::repack::Form;
+use crate::embedded::repack::PANEL_ROWS;
+use crate::embedded::repack::Q4_NUMBERS;
+use crate::embedded::repack::STEP;
+use crate::embedded::repack::VECTOR;
 
 /// Steps of four columns in a block.
 pub(super) const STEPS: usize = BLOCK / STEP;
