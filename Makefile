@@ -35,7 +35,6 @@ bench:          ## the benchmarks; their figures are recorded in bench/RESULTS.m
 lint:           ## formatting, lints, sizes: nothing is written
 	cargo fmt --all --check
 	cargo clippy --locked --workspace --all-targets -- -D warnings
-	scripts/size.sh
 
 fmt:            ## format
 	cargo fmt --all

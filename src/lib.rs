@@ -170,7 +170,7 @@
 //! panics; a handle goes on working.
 //!
 //! ```no_run
-//! use starling::{Actor, Fault, supervise::Restart};
+//! use starling::{Actor, Fault, supervision::Restart};
 //!
 //! struct Counter(u64);
 //!
@@ -231,7 +231,7 @@
 //! ```
 //!
 //! [`Endpoint::serve_actor`] puts an actor of the actor library itself ([`ractor`], supervised with
-//! [`supervise::child`]) behind an endpoint.
+//! [`supervision::child`]) behind an endpoint.
 //!
 //! ## Groups
 //!
@@ -405,28 +405,28 @@ pub use starling_cluster::program::service_fn;
 pub use starling_cluster::security::ClusterKey;
 pub use starling_cluster::security::KeyError;
 pub use starling_cluster::security::KeyRing;
-pub use starling_cluster::stream::Acceptor;
-pub use starling_cluster::stream::Advice;
-pub use starling_cluster::stream::Baggage;
-pub use starling_cluster::stream::BaggageError;
-pub use starling_cluster::stream::Context;
-pub use starling_cluster::stream::Endpoints;
-pub use starling_cluster::stream::Fault;
-pub use starling_cluster::stream::FaultKind;
-pub use starling_cluster::stream::Incoming;
-pub use starling_cluster::stream::Layer;
-pub use starling_cluster::stream::Opened;
-pub use starling_cluster::stream::StreamError;
-pub use starling_cluster::stream::StreamHandler;
-pub use starling_cluster::stream::StreamRx;
-pub use starling_cluster::stream::StreamTx;
-pub use starling_cluster::supervise;
+pub use starling_cluster::supervision;
+pub use starling_cluster::transport::stream::Acceptor;
+pub use starling_cluster::transport::stream::Advice;
+pub use starling_cluster::transport::stream::Context;
+pub use starling_cluster::transport::stream::Endpoints;
+pub use starling_cluster::transport::stream::Fault;
+pub use starling_cluster::transport::stream::FaultKind;
+pub use starling_cluster::transport::stream::Incoming;
+pub use starling_cluster::transport::stream::Layer;
+pub use starling_cluster::transport::stream::Opened;
+pub use starling_cluster::transport::stream::StreamError;
+pub use starling_cluster::transport::stream::StreamHandler;
+pub use starling_cluster::transport::stream::StreamRx;
+pub use starling_cluster::transport::stream::StreamTx;
 pub use starling_ids::EndpointName;
 pub use starling_ids::Incarnation;
 pub use starling_ids::ModelId;
 pub use starling_ids::NodeId;
 pub use starling_ids::RequestId;
 pub use starling_ids::WorkerId;
+pub use starling_ids::baggage::Baggage;
+pub use starling_ids::baggage::BaggageError;
 
 /// The examples of the source folder, whole. Each is run by a test as the processes it describes.
 #[cfg(doc)]

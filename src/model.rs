@@ -6,7 +6,6 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use starling_actors::route::wishes::REVISION;
 use starling_engine::EngineKind;
 use starling_engine::IdentityOptions;
 use starling_engine::LoadError;
@@ -16,6 +15,7 @@ use starling_engine::Progress;
 use starling_engine::embedded;
 use starling_engine::sidecar::SidecarModel;
 use starling_engine::simulated::SimulatedModel;
+use starling_protocol::constraints::REVISION;
 
 use crate::config::Config;
 use crate::config::ModelSource;

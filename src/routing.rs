@@ -4,25 +4,25 @@
 //! same [`Question`]: the request, every worker in the columns of the [`Fleet`], and which of its blocks each worker
 //! holds. `examples/custom_scorer.rs` is one, started as a router of a running cluster.
 
-pub use starling_actors::route::desk::Ask;
-pub use starling_actors::route::fleet::Fleet;
-pub use starling_actors::route::fleet::Heard;
-pub use starling_actors::route::fleet::Places;
-pub use starling_actors::route::fleet::Slot;
-pub use starling_actors::route::fleet::Standing;
-pub use starling_actors::route::policy::Filter;
-pub use starling_actors::route::policy::Params;
-pub use starling_actors::route::policy::PolicyConfig;
-pub use starling_actors::route::policy::PolicyError;
-pub use starling_actors::route::policy::PolicyName;
-pub use starling_actors::route::policy::Question;
-pub use starling_actors::route::policy::Scorer;
-pub use starling_actors::route::policy::Table;
-pub use starling_actors::route::policy::Value;
-pub use starling_actors::route::rates::Rates;
-pub use starling_actors::route::wishes::Labels;
-pub use starling_actors::route::wishes::Selector;
-pub use starling_actors::route::wishes::Wishes;
+pub use starling_protocol::constraints::Labels;
+pub use starling_protocol::constraints::Selector;
+pub use starling_protocol::constraints::Wishes;
+pub use starling_protocol::load::Rates;
+pub use starling_router::desk::Ask;
+pub use starling_router::fleet::Fleet;
+pub use starling_router::fleet::Heard;
+pub use starling_router::fleet::Places;
+pub use starling_router::fleet::Slot;
+pub use starling_router::fleet::Standing;
+pub use starling_router::policy::Filter;
+pub use starling_router::policy::Params;
+pub use starling_router::policy::PolicyConfig;
+pub use starling_router::policy::PolicyError;
+pub use starling_router::policy::PolicyName;
+pub use starling_router::policy::Question;
+pub use starling_router::policy::Scorer;
+pub use starling_router::policy::Table;
+pub use starling_router::policy::Value;
 
 /// A policy from TOML, as it stands below `[policy]` in a configuration file. Names of parts are looked up when it is
 /// built, so a program adds its own with [`PolicyConfig::with_scorer`] and [`PolicyConfig::with_filter`] afterwards.

@@ -9,8 +9,8 @@ use metrics_exporter_prometheus::BuildError;
 use metrics_exporter_prometheus::Matcher;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use metrics_exporter_prometheus::PrometheusHandle;
-use starling_ids::Metric;
-use starling_ids::MetricKind;
+use starling_metrics::Metric;
+use starling_metrics::MetricKind;
 
 /// Waits that people notice: from a cached first token to a long prompt on a slow machine.
 const WAIT_SECONDS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0];

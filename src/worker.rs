@@ -4,23 +4,18 @@
 //! the engine's. [`TextModel`] adds a tokenizer with one token a byte, so that a made-up model needs no file; a real one
 //! implements [`LoadedModel`] with its own tokenizer. [`Node::start`] makes it a worker that routers find.
 
-pub use starling_actors::route::split::Role;
 pub use starling_actors::tree::Node;
 pub use starling_actors::tree::NodeError;
 pub use starling_actors::tree::NodeOptions;
 pub use starling_actors::tree::WorkerRole;
-pub use starling_engine::Capabilities;
 pub use starling_engine::Engine;
 pub use starling_engine::EngineError;
 pub use starling_engine::EngineKind;
-pub use starling_engine::EngineLimits;
 pub use starling_engine::IdentityOptions;
 pub use starling_engine::KvIdentity;
 pub use starling_engine::LoadError;
 pub use starling_engine::LoadedModel;
-pub use starling_engine::ModelCard;
 pub use starling_engine::ModelOptions;
-pub use starling_engine::TokenizerBundle;
 pub use starling_engine::backend::Backend;
 pub use starling_engine::backend::Batch;
 pub use starling_engine::backend::BatchItem;
@@ -30,6 +25,11 @@ pub use starling_engine::backend::Row;
 pub use starling_engine::core::CoreEngine;
 pub use starling_engine::stall::report_progress;
 pub use starling_ids::TokenId;
+pub use starling_protocol::disagg::Role;
+pub use starling_protocol::model::Capabilities;
+pub use starling_protocol::model::EngineLimits;
+pub use starling_protocol::model::ModelCard;
+pub use starling_protocol::tokenizer::TokenizerBundle;
 
 use starling_engine::KernelChoice;
 use starling_engine::simulated::SimulatedModel;

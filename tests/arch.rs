@@ -17,7 +17,7 @@ const MAY_USE: &[(&str, &[&str])] = &[
     ("starling-engine", &["starling-ids", "starling-kv"]),
     ("starling-actors", &["starling-ids", "starling-kv", "starling-cluster", "starling-engine"]),
     ("starling-gateway", &["starling-ids", "starling-actors"]),
-    ("starling-replay", &["starling-ids", "starling-kv", "starling-engine", "starling-actors"]),
+    ("starling-sim", &["starling-ids", "starling-kv", "starling-engine", "starling-actors"]),
     ("starling-bench-transfer", &["starling-kv"]),
 ];
 

@@ -4,10 +4,10 @@
 
 use serde::Deserialize;
 use serde::Serialize;
-use starling_engine::EngineLoad;
 use starling_ids::WorkerId;
-use starling_kv::tier::TierLoad;
-use starling_kv::tier::TierStats;
+use starling_kv::offload::TierLoad;
+use starling_kv::offload::TierStats;
+use starling_protocol::load::EngineLoad;
 
 /// One tier of one worker. Counters rise from the start of its engine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -7,25 +7,17 @@
 #![forbid(unsafe_code)]
 
 mod announce;
-mod budgets;
 pub mod cache_report;
 mod cards;
 pub mod client;
-pub mod generate;
 pub mod indexer;
-pub mod names;
-pub mod plan;
 pub mod planner;
-pub mod report;
-pub mod route;
-pub mod router_shard;
+pub mod rate_limit;
+pub mod router;
 mod seat;
 #[cfg(test)]
 mod testing;
 pub mod transfer;
-mod transfer_agent;
 pub mod tree;
 pub mod view;
 pub mod worker;
-
-pub use starling_engine as engine;

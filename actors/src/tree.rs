@@ -26,14 +26,14 @@ use futures::future::BoxFuture;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
-use starling_cluster::supervise::Handle;
-use starling_cluster::supervise::Policy;
-use starling_cluster::supervise::Restart;
-use starling_cluster::supervise::SuperviseError;
-use starling_cluster::supervise::SupervisorHandle;
-use starling_cluster::supervise::child;
+use starling_cluster::supervision::Handle;
+use starling_cluster::supervision::Policy;
+use starling_cluster::supervision::Restart;
+use starling_cluster::supervision::SuperviseError;
+use starling_cluster::supervision::SupervisorHandle;
+use starling_cluster::supervision::child;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
 use starling_engine::LoadedModel;
 use starling_engine::simulated::faults::Fault as EngineFault;
 use starling_engine::stall::StallConfig;
@@ -42,36 +42,36 @@ use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
-use starling_kv::tier::TierOptions;
+use starling_kv::offload::TierOptions;
 use starling_kv::transport::Ways;
 use thiserror::Error;
 
-use crate::budgets::BudgetOwner;
-use crate::budgets;
 use crate::cache_report::CacheRow;
 use crate::cards;
 use crate::client::ClusterClient;
 use crate::indexer::Indexer;
 use crate::indexer::IndexerArgs;
 use crate::indexer::knowledge::Knowledge;
-use crate::names;
 use crate::planner::Planner;
 use crate::planner::PlannerOptions;
 use crate::planner::PlannerShared;
-use crate::route::policy::PolicyConfig;
-use crate::route::policy::PolicyError;
-use crate::route::queue::QueueConfig;
-use crate::route::receipt::Receipt;
-use crate::route::split::Role;
-use crate::route::spread::SpreadRule;
-use crate::router_shard::RouterShard;
-use crate::router_shard::ShardRules;
-use crate::router_shard::ShardShared;
-use crate::transfer_agent::AgentShared;
-use crate::transfer_agent::TransferAgent;
+use crate::rate_limit::actor;
+use crate::rate_limit::actor::BudgetOwner;
+use crate::router::RouterShard;
+use crate::router::ShardRules;
+use crate::router::ShardShared;
+use crate::transfer::AgentShared;
+use crate::transfer::TransferAgent;
 use crate::view::View;
 use crate::worker::Worker;
 use crate::worker::WorkerShared;
+use starling_protocol::decision::Receipt;
+use starling_protocol::disagg::Role;
+use starling_protocol::endpoints;
+use starling_router::policy::PolicyConfig;
+use starling_router::policy::PolicyError;
+use starling_router::queue::QueueConfig;
+use starling_router::spread::SpreadRule;
 
 /// What a worker node computes with.
 #[derive(Clone)]
@@ -191,7 +191,7 @@ impl Node {
     pub async fn ready(&self) {
         let mut directory = self.mesh.watch();
         for worker in &self.workers {
-            let endpoint = names::worker_generate(worker.id().index);
+            let endpoint = endpoints::worker_generate(worker.id().index);
             let listed = |snapshot: &Arc<Snapshot>| {
                 snapshot.node(self.mesh.node()).is_some_and(|view| {
                     let own = view.record.instances.iter().find(|instance| instance.endpoint == endpoint);
@@ -336,7 +336,7 @@ impl Node {
         let make = move || (RouterShard, own.clone());
         supervisor.add(child("shard", "router-shard", Restart::Permanent, &handle, make)).await?;
         let handle = Handle::new();
-        budgets::serve(&self.mesh, &handle);
+        actor::serve(&self.mesh, &handle);
         supervisor.add(child("budgets", "budget-owner", Restart::Permanent, &handle, || (BudgetOwner, ()))).await?;
         Ok(shared)
     }
@@ -369,7 +369,7 @@ fn serve_caches(mesh: &Mesh, workers: Vec<Arc<WorkerShared>>) {
         let answer = bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()));
         Box::pin(std::future::ready(answer))
     };
-    mesh.serve_op(names::OP_CACHES, Arc::new(answer));
+    mesh.serve_op(endpoints::OP_CACHES, Arc::new(answer));
 }
 
 /// Gives workers other roles, also when other nodes ask for it.
@@ -388,7 +388,7 @@ fn serve_roles(mesh: &Mesh, workers: &[Arc<WorkerShared>]) {
             bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
         })
     };
-    mesh.serve_op(names::OP_ROLE, Arc::new(answer));
+    mesh.serve_op(endpoints::OP_ROLE, Arc::new(answer));
 }
 
 /// Drains single workers, also when other nodes ask for it.
@@ -406,7 +406,7 @@ fn serve_drains(mesh: &Mesh, workers: &[Arc<WorkerShared>]) {
             bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
         })
     };
-    mesh.serve_op(names::OP_DRAIN, Arc::new(answer));
+    mesh.serve_op(endpoints::OP_DRAIN, Arc::new(answer));
 }
 
 /// Puts faults into simulated engines, also when other nodes ask for it.
@@ -428,7 +428,7 @@ fn serve_faults(mesh: &Mesh, workers: &[Arc<WorkerShared>]) {
         };
         Box::pin(std::future::ready(set()))
     };
-    mesh.serve_op(names::OP_FAULT, Arc::new(answer));
+    mesh.serve_op(endpoints::OP_FAULT, Arc::new(answer));
 }
 
 /// Answers why requests went where they went, also to other nodes.
@@ -445,7 +445,7 @@ fn serve_receipts(mesh: &Mesh, shard: &Arc<ShardShared>) {
             bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
         })
     };
-    mesh.serve_op(names::OP_RECEIPTS, Arc::new(answer));
+    mesh.serve_op(endpoints::OP_RECEIPTS, Arc::new(answer));
 }
 
 /// Tells the newest decisions, also to other nodes.
@@ -460,5 +460,5 @@ fn serve_newest(mesh: &Mesh, shard: &Arc<ShardShared>) {
             bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
         })
     };
-    mesh.serve_op(names::OP_NEWEST, Arc::new(answer));
+    mesh.serve_op(endpoints::OP_NEWEST, Arc::new(answer));
 }

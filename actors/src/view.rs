@@ -16,15 +16,15 @@ use arc_swap::ArcSwapOption;
 use starling_cluster::blobs::BlobDigest;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::supervise::TaskOwner;
+use starling_cluster::supervision::TaskOwner;
 use starling_ids::ModelId;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio::time::timeout_at;
 
 use crate::cards::Cards;
-use crate::route::catalog::Catalog;
-use crate::route::recent_models::RecentModels;
+use starling_router::catalog::Catalog;
+use starling_router::recent_models::RecentModels;
 
 /// Cards being fetched at one time.
 const FETCHES_MAX: usize = 32;

@@ -12,7 +12,7 @@ use crate::discovery::LABEL_MAX;
 use crate::membership::SeedError;
 use crate::membership::Seeds;
 use crate::security::KeyRing;
-use crate::wire::limits;
+use crate::transport::wire::limits;
 
 /// Labels of one node.
 const LABELS_MAX: usize = 64;

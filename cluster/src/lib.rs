@@ -9,15 +9,12 @@
 
 pub mod blobs;
 pub mod config;
+pub mod control;
 pub mod discovery;
-pub mod keys;
-pub mod link;
+pub mod key_rotation;
 pub mod membership;
 pub mod mesh;
-pub mod near;
 pub mod program;
 pub mod security;
-pub mod session;
-pub mod stream;
-pub mod supervise;
-pub mod wire;
+pub mod supervision;
+pub mod transport;

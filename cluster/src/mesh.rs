@@ -23,9 +23,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use starling_ids::EndpointName;
 use starling_ids::Incarnation;
-use starling_ids::Metric;
 use starling_ids::NameError;
 use starling_ids::NodeId;
+use starling_metrics::Metric;
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -37,13 +37,14 @@ use crate::blobs::Blobs;
 use crate::blobs::Shelf;
 use crate::config::ClusterConfig;
 use crate::config::ConfigError;
+use crate::control::OpHandler;
+use crate::control::SessionsHandle;
 use crate::discovery::DirectoryHandle;
 use crate::discovery::NodeRecord;
 use crate::discovery::PublishError;
 use crate::discovery::Snapshot;
-use crate::keys::KeyRoller;
-use crate::keys::catch_up;
-use crate::link::LinkLayer;
+use crate::key_rotation::KeyRoller;
+use crate::key_rotation::catch_up;
 use crate::membership::AdvertiseError;
 use crate::membership::Claim;
 use crate::membership::ClaimError;
@@ -59,21 +60,20 @@ use crate::security::KeyError;
 use crate::security::Keys;
 use crate::security::Tls;
 use crate::security::TlsError;
-use crate::session::OpHandler;
-use crate::session::SessionsHandle;
-use crate::stream::Context;
-use crate::stream::Endpoints;
-use crate::stream::Fault;
-use crate::stream::Opened;
-use crate::stream::StreamError;
-use crate::stream::local;
-use crate::supervise::ActorBook;
-use crate::supervise::Policy;
-use crate::supervise::SuperviseError;
-use crate::supervise::SupervisorHandle;
-use crate::supervise::Tasks;
-use crate::wire::OpenHead;
-use crate::wire::limits;
+use crate::supervision::ActorBook;
+use crate::supervision::Policy;
+use crate::supervision::SuperviseError;
+use crate::supervision::SupervisorHandle;
+use crate::supervision::Tasks;
+use crate::transport::link::LinkLayer;
+use crate::transport::stream::Context;
+use crate::transport::stream::Endpoints;
+use crate::transport::stream::Fault;
+use crate::transport::stream::Opened;
+use crate::transport::stream::StreamError;
+use crate::transport::stream::local;
+use crate::transport::wire::OpenHead;
+use crate::transport::wire::limits;
 
 /// Gossip of clusters with other names is not authentic here; the key tells clusters apart already.
 const CLUSTER: &str = "starling";
@@ -319,7 +319,7 @@ impl Mesh {
         self.inner.sessions.ops().serve(op, handler);
     }
 
-    /// Leaves in order: takes no new request of other nodes ([`crate::stream::FaultKind::Draining`], try elsewhere),
+    /// Leaves in order: takes no new request of other nodes ([`crate::transport::stream::FaultKind::Draining`], try elsewhere),
     /// waits up to [`LEAVE_MAX`] for what runs in handlers of programs and for messages on their way, says goodbye, and
     /// ends every actor and task of this node from the leaves up. A handler that calls this is itself waited for, up to
     /// the limit.

@@ -39,9 +39,9 @@ use starling_cluster::program::TellError;
 use starling_cluster::program::current_call;
 use starling_cluster::program::emit;
 use starling_cluster::security::ClusterKey;
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
-use starling_cluster::supervise::Restart;
+use starling_cluster::supervision::Restart;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

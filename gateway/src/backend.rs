@@ -6,19 +6,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use starling_actors::client::Baggage;
-use starling_actors::client::BatchPart;
-use starling_actors::client::Slip;
-use starling_actors::engine::ModelCard;
-use starling_actors::engine::TokenizerBundle;
-use starling_actors::generate::GenerateError;
-use starling_actors::generate::GenerateFrame;
-use starling_actors::generate::GenerateSpec;
-use starling_actors::generate::ServedModel;
-use starling_actors::route::budget::Standing;
-use starling_actors::route::wishes::Wishes;
 use starling_ids::ModelId;
 use starling_ids::RequestId;
+use starling_ids::baggage::Baggage;
+use starling_protocol::constraints::Wishes;
+use starling_protocol::decision_trace::Slip;
+use starling_protocol::generate::BatchPart;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::model::ModelCard;
+use starling_protocol::model::ServedModel;
+use starling_protocol::rate_limit::Standing;
+use starling_protocol::tokenizer::TokenizerBundle;
 
 use crate::caller::Who;
 
@@ -35,7 +35,7 @@ pub struct Call {
     pub spec: GenerateSpec,
     /// This call's position and scheduling class within its batch.
     pub part: BatchPart,
-    /// Time left until the total timeout, or [`starling_actors::generate::NO_DEADLINE`].
+    /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
     pub deadline: Duration,
     /// W3C `traceparent` of the client, checked for its form.
     pub trace_parent: Option<String>,

@@ -1,7 +1,7 @@
 //! `POST /v1/chat/completions`.
 
-use starling_actors::engine::Guide;
-use starling_actors::engine::ModelCard;
+use starling_protocol::model::ModelCard;
+use starling_protocol::structured_output::Guide;
 
 use crate::ParserChoice;
 use crate::RequestLimits;
@@ -17,9 +17,9 @@ use crate::openai::request::Params;
 use crate::openai::response::Shape;
 use crate::openai::tools::Forced;
 use crate::openai::tools::Tools;
+use crate::openai::validate;
 use crate::openai::validate::PromptOrigin;
 use crate::openai::validate::ValidateError;
-use crate::openai::validate;
 use crate::prompt::Conversation;
 use crate::prompt::EncodeOptions;
 use crate::prompt::PromptError;

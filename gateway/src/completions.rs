@@ -1,7 +1,7 @@
 //! `POST /v1/completions`.
 
-use starling_actors::engine::ModelCard;
 use starling_ids::TokenId;
+use starling_protocol::model::ModelCard;
 
 use crate::RequestLimits;
 use crate::admission::Ticket;
@@ -14,9 +14,9 @@ use crate::openai::request::CompletionRequest;
 use crate::openai::request::Params;
 use crate::openai::request::PromptInput;
 use crate::openai::response::Shape;
+use crate::openai::validate;
 use crate::openai::validate::PromptOrigin;
 use crate::openai::validate::ValidateError;
-use crate::openai::validate;
 use crate::prompt::EncodeOptions;
 use crate::prompt::PromptModel;
 use crate::respond::PreprocessedRequest;

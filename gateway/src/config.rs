@@ -11,8 +11,8 @@ use serde::Serialize;
 use thiserror::Error;
 
 use crate::Limits;
-use crate::api_keys::ApiKeys;
 use crate::api_keys;
+use crate::api_keys::ApiKeys;
 use crate::text::reasoning::ReasoningFormat;
 use crate::text::tools::ToolFormat;
 

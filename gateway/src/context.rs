@@ -19,11 +19,11 @@ use hyper::header::AUTHORIZATION;
 use hyper::header::CONTENT_ENCODING;
 use hyper::header::CONTENT_TYPE;
 use hyper::header::HeaderValue;
-use starling_actors::client::Baggage;
-use starling_actors::engine::ModelCard;
-use starling_actors::generate::GenerateError;
 use starling_ids::ModelId;
 use starling_ids::RequestId;
+use starling_ids::baggage::Baggage;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::model::ModelCard;
 use tokio::sync::Semaphore;
 
 use crate::Backend;

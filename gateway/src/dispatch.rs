@@ -12,12 +12,12 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::Request;
 use hyper::header::HeaderValue;
-use starling_actors::engine::ModelCard;
-use starling_actors::engine::ModelVersion;
-use starling_actors::generate::GenerateError;
-use starling_actors::generate::ServedModel;
-use starling_actors::route::wishes::Wishes;
 use starling_ids::ModelId;
+use starling_protocol::constraints::Wishes;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::model::ModelCard;
+use starling_protocol::model::ModelVersion;
+use starling_protocol::model::ServedModel;
 
 use crate::RequestLimits;
 use crate::admission::Ticket;

@@ -13,7 +13,7 @@ use hyper::StatusCode;
 use hyper::header::CONTENT_TYPE;
 use hyper::header::HeaderValue;
 use hyper::header::RETRY_AFTER;
-use starling_actors::generate::GenerateError;
+use starling_protocol::generate::GenerateError;
 use thiserror::Error;
 
 use crate::manner::ADAPTER;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::sync::LazyLock;
 
-use starling_actors::engine::FinishReason;
-use starling_actors::engine::SampledToken;
-use starling_actors::engine::TokenizerBundle;
-use starling_actors::generate::GenerateFrame;
 use starling_ids::TokenId;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SampledToken;
+use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizers::Tokenizer;
 
 use crate::text::Decoding;

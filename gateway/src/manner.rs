@@ -4,10 +4,10 @@
 //! ignored: who pins a request must not believe that it was pinned.
 
 use hyper::HeaderMap;
-use starling_actors::route::wishes::Selector;
-use starling_actors::route::wishes::Wishes;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
+use starling_protocol::constraints::Selector;
+use starling_protocol::constraints::Wishes;
 
 use crate::caller::Caller;
 use crate::caller::Scope;

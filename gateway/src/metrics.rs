@@ -8,7 +8,7 @@ use metrics::Histogram;
 use metrics::counter;
 use metrics::gauge;
 use metrics::histogram;
-use starling_ids::Metric;
+use starling_metrics::Metric;
 
 /// What was asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

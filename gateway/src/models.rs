@@ -9,7 +9,7 @@ use axum::extract::rejection::PathRejection;
 use axum::response::Response;
 use bytes::BytesMut;
 use hyper::HeaderMap;
-use starling_actors::engine::ModelCard;
+use starling_protocol::model::ModelCard;
 
 use crate::context::App;
 use crate::context::buffer;

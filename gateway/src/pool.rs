@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::sync::Weak;
 
-use starling_actors::generate::GenerateError;
+use starling_protocol::generate::GenerateError;
 use tokio::sync::Semaphore;
 
 use crate::error::Fault;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
-use starling_actors::route::budget::Standing;
+use starling_protocol::rate_limit::Standing;
 
 /// Tokens per minute that the tenant may spend.
 const LIMIT: &str = "x-ratelimit-limit-tokens";

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures::Stream;
 use futures::StreamExt;
-use starling_actors::generate::GenerateError;
+use starling_protocol::generate::GenerateError;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::response::Response;
 use bytes::BytesMut;
 use hyper::header::HeaderValue;
-use starling_actors::engine::ModelCard;
-use starling_actors::generate::GenerateSpec;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::model::ModelCard;
 
 use crate::admission::Ticket;
 use crate::caller::Who;

@@ -11,11 +11,11 @@ use std::task::Poll;
 use std::time::Duration;
 use std::time::Instant;
 
-use starling_actors::client::BatchPart;
-use starling_actors::client::Slip;
-use starling_actors::generate::GenerateError;
-use starling_actors::generate::GenerateSpec;
-use starling_actors::generate::NO_DEADLINE;
+use starling_protocol::decision_trace::Slip;
+use starling_protocol::generate::BatchPart;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate::NO_DEADLINE;
 use tokio::time::Sleep;
 
 use crate::Call;

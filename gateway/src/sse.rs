@@ -20,7 +20,7 @@ use hyper::header::HeaderValue;
 use tokio::time::Instant;
 use tokio::time::Sleep;
 
-use starling_actors::route::receipt::CANDIDATES_MAX;
+use starling_protocol::decision::CANDIDATES_MAX;
 
 use crate::context::buffer;
 use crate::error::Fault;

@@ -11,9 +11,9 @@ use std::hash::Hash;
 use std::hash::Hasher;
 
 use serde_json::Value;
-use starling_actors::engine::ModelVersion;
-use starling_actors::generate::ServedModel;
-use starling_actors::route::versions;
+use starling_protocol::model::ModelVersion;
+use starling_protocol::model::ServedModel;
+use starling_protocol::version_selection;
 use twox_hash::XxHash3_64;
 
 /// Entries in each of the table's two generations.
@@ -91,7 +91,7 @@ impl VersionAffinity {
                 if is_shared(prefix) { (current, self.get(current)) } else { (first, self.get(prefix)) }
             }
         };
-        versions::rank(candidates, hash);
+        version_selection::rank(candidates, hash);
         if let Some(pinned) = pinned {
             candidates.sort_by_key(|served| served.version != pinned.version);
         }

@@ -3,11 +3,11 @@
 //!
 //! What decides is pure: no I/O, no clock, no threads. A file that acts says so in its first line (`Shell:`).
 
-pub mod adapt;
+pub mod engine_events;
 pub mod events;
 pub mod hash;
 pub mod index;
 pub mod layout;
+pub mod offload;
 pub mod pool;
-pub mod tier;
 pub mod transport;

@@ -1,7 +1,7 @@
 //! `starling bench`: a whole cluster on a virtual clock, under recorded or made-up traffic.
 //!
 //! Turns flags into traffic, a setup and a list of runs; prints a table, writes JSON and a picture. The runs are
-//! [`starling_replay`]'s. Never: opens a socket, reads the data folder.
+//! [`starling_sim`]'s. Never: opens a socket, reads the data folder.
 
 use std::io::IsTerminal;
 use std::path::Path;
@@ -13,21 +13,21 @@ use std::time::Instant;
 use clap::Args;
 use clap::Subcommand;
 use serde::Serialize;
-use starling_actors::route::policy::PolicyName;
-use starling_replay::plot::svg;
-use starling_replay::report::Quantiles;
-use starling_replay::report::Slo;
-use starling_replay::setup::Faults;
-use starling_replay::setup::Setup;
-use starling_replay::sweep::Pace;
-use starling_replay::sweep::Point;
-use starling_replay::sweep::Sweep;
-use starling_replay::trace::Asked;
-use starling_replay::trace::mooncake;
-use starling_replay::workload::Agents;
-use starling_replay::workload::Sessions;
-use starling_replay::workload::agents;
-use starling_replay::workload::sessions;
+use starling_router::policy::PolicyName;
+use starling_sim::plot::svg;
+use starling_sim::report::Quantiles;
+use starling_sim::report::Slo;
+use starling_sim::setup::Faults;
+use starling_sim::setup::Setup;
+use starling_sim::sweep::Pace;
+use starling_sim::sweep::Point;
+use starling_sim::sweep::Sweep;
+use starling_sim::trace::Asked;
+use starling_sim::trace::mooncake;
+use starling_sim::workload::Agents;
+use starling_sim::workload::Sessions;
+use starling_sim::workload::agents;
+use starling_sim::workload::sessions;
 
 use super::Failure;
 use super::table;

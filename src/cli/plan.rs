@@ -1,10 +1,10 @@
 //! `starling plan`: how many workers each model needs and what the planner does about it.
 
 use clap::Args;
-use starling_actors::plan::Outlook;
-use starling_actors::plan::words::Figures;
 use starling_actors::planner::board::PlanRow;
-use starling_actors::route::split::Role;
+use starling_actors::planner::policy::Outlook;
+use starling_actors::planner::policy::words::Figures;
+use starling_protocol::disagg::Role;
 
 use super::Failure;
 use super::inspect::Inspect;
@@ -159,11 +159,11 @@ fn said(plan: &PlanRow) -> Vec<String> {
 mod tests {
     use std::time::Duration;
 
-    use starling_actors::plan::Action;
-    use starling_actors::plan::Decision;
-    use starling_actors::plan::Fleet;
-    use starling_actors::plan::Mode;
-    use starling_actors::plan::fleet::Sides;
+    use starling_actors::planner::policy::Action;
+    use starling_actors::planner::policy::Decision;
+    use starling_actors::planner::policy::Fleet;
+    use starling_actors::planner::policy::Mode;
+    use starling_actors::planner::policy::fleet::Sides;
 
     use super::*;
 

@@ -1,7 +1,7 @@
 //! `starling role`: what a worker is for, changed while it runs.
 
 use clap::Args;
-use starling_actors::route::split::Role;
+use starling_protocol::disagg::Role;
 
 use super::Failure;
 use super::inspect::Inspect;

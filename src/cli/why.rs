@@ -1,10 +1,10 @@
 //! `starling why`: why a request went where it went, and what came of it.
 
 use clap::Args;
-use starling_actors::generate::KvSource;
-use starling_actors::route::receipt::Lower;
-use starling_actors::route::receipt::Receipt;
 use starling_ids::RequestId;
+use starling_protocol::decision::Lower;
+use starling_protocol::decision::Receipt;
+use starling_protocol::disagg::KvSource;
 
 use super::Failure;
 use super::inspect::Inspect;
@@ -163,10 +163,10 @@ fn lower_line(worker: &str, lower: &Lower) -> String {
 
 #[cfg(test)]
 mod tests {
-    use starling_actors::route::below::TierRates;
     use starling_ids::Incarnation;
     use starling_ids::NodeId;
     use starling_ids::WorkerId;
+    use starling_protocol::load::TierRates;
 
     use super::*;
 

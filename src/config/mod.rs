@@ -16,10 +16,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_actors::planner::PlannerOptions;
-use starling_actors::route::policy::PolicyConfig;
-use starling_actors::route::queue::QueueConfig;
-use starling_actors::route::split::Role;
-use starling_actors::route::spread::SpreadRule;
 use starling_actors::tree::EngineManner;
 use starling_engine::Activations;
 use starling_engine::EngineKind;
@@ -35,6 +31,10 @@ use starling_gateway::text::tools::ToolFormat;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_kv::transport::TransportKind;
+use starling_protocol::disagg::Role;
+use starling_router::policy::PolicyConfig;
+use starling_router::queue::QueueConfig;
+use starling_router::spread::SpreadRule;
 use thiserror::Error;
 
 use crate::hub::HubOptions;
@@ -390,8 +390,8 @@ fn base(name: &str, below_home: &str) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use starling_actors::plan::Mode;
     use starling_actors::planner::hook::Hook;
+    use starling_actors::planner::policy::Mode;
 
     use super::*;
 

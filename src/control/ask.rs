@@ -8,10 +8,10 @@ use std::time::Duration;
 use std::time::Instant;
 
 use bytes::Bytes;
-use starling_cluster::link::ControlClient;
 use starling_cluster::security::KeyRing;
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
+use starling_cluster::transport::link::ControlClient;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
 use thiserror::Error;
 
 /// Why there is no answer, by who must act.

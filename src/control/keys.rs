@@ -5,13 +5,13 @@
 use bytes::Bytes;
 use serde::Deserialize;
 use serde::Serialize;
-use starling_cluster::keys::NodeRing;
-use starling_cluster::keys::RollError;
-use starling_cluster::keys::Rolled;
+use starling_cluster::key_rotation::NodeRing;
+use starling_cluster::key_rotation::RollError;
+use starling_cluster::key_rotation::Rolled;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::security::KeyRing;
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
 
 /// What is asked.
 #[derive(Serialize, Deserialize)]
@@ -107,7 +107,7 @@ fn row(node: &NodeRing) -> KeyRow {
 
 #[cfg(test)]
 mod tests {
-    use starling_cluster::keys::RingView;
+    use starling_cluster::key_rotation::RingView;
     use starling_cluster::security::ClusterKey;
     use starling_ids::NodeId;
 

@@ -10,22 +10,22 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::Serialize;
 use starling_actors::cache_report::CacheRow;
-use starling_actors::names;
 use starling_actors::planner::board::PlanRow;
-use starling_actors::route::catalog::Catalog;
-use starling_actors::route::catalog::MODEL_VERSION;
-use starling_actors::route::receipt::Outcome;
-use starling_actors::route::receipt::Receipt;
-use starling_actors::route::wishes::REVISION;
 use starling_cluster::discovery::Instance;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::NodeView;
 use starling_cluster::discovery::Routable;
 use starling_cluster::discovery::Snapshot;
-use starling_cluster::supervise;
+use starling_cluster::supervision;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
+use starling_protocol::constraints::REVISION;
+use starling_protocol::decision::Outcome;
+use starling_protocol::decision::Receipt;
+use starling_protocol::endpoints;
+use starling_router::catalog::Catalog;
+use starling_router::catalog::MODEL_VERSION;
 
 /// One member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -233,7 +233,7 @@ pub(super) fn node_rows(snapshot: &Snapshot, own: &NodeId, clash: Option<SocketA
 pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<InstanceRow> {
     let routed: BTreeSet<&WorkerId> = catalog.workers().map(|(_, worker)| &worker.id).collect();
     let exclusion_reason = |view: &NodeView, instance: &Instance| {
-        let id = WorkerId { node: view.record.node.clone(), index: names::worker_index(&instance.endpoint)? };
+        let id = WorkerId { node: view.record.node.clone(), index: endpoints::worker_index(&instance.endpoint)? };
         if instance.kind != InstanceKind::Worker || view.routable(instance) == Routable::No || routed.contains(&id) {
             return None;
         }
@@ -271,8 +271,8 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
 
 /// The actors of one node.
 #[must_use]
-pub(super) fn actor_rows(node: &NodeId, book: &[supervise::ActorRow]) -> Vec<ActorRow> {
-    let row = |actor: &supervise::ActorRow| ActorRow {
+pub(super) fn actor_rows(node: &NodeId, book: &[supervision::ActorRow]) -> Vec<ActorRow> {
+    let row = |actor: &supervision::ActorRow| ActorRow {
         node: node.to_string(),
         path: actor.path.clone(),
         kind: actor.kind.clone(),
@@ -306,17 +306,17 @@ fn kind(kind: InstanceKind) -> &'static str {
 mod tests {
     use std::sync::Arc;
 
-    use starling_actors::route::catalog::Card;
     use starling_cluster::blobs::BlobDigest;
     use starling_cluster::discovery::Lifecycle;
     use starling_cluster::discovery::NodeRecord;
     use starling_cluster::discovery::NodeState;
-    use starling_engine::Capabilities;
-    use starling_engine::EngineLimits;
-    use starling_engine::ModelCard;
     use starling_ids::EndpointName;
     use starling_ids::Incarnation;
     use starling_kv::hash::HashSeed;
+    use starling_protocol::model::Capabilities;
+    use starling_protocol::model::EngineLimits;
+    use starling_protocol::model::ModelCard;
+    use starling_router::catalog::Card;
 
     use super::*;
 
@@ -397,10 +397,10 @@ mod tests {
 
     #[test]
     fn actors_carry_their_node_and_whole_seconds() {
-        let actor = supervise::ActorRow {
+        let actor = supervision::ActorRow {
             path: "workers/0".into(),
             kind: "worker".into(),
-            state: supervise::ActorState::Running,
+            state: supervision::ActorState::Running,
             restarts: 2,
             mailbox_depth: 0,
             uptime: Duration::from_millis(2_900),

@@ -4,11 +4,11 @@
 
 use bytes::Bytes;
 use serde::Serialize;
-use starling_actors::route::catalog::Catalog;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
 use starling_gateway::View;
+use starling_router::catalog::Catalog;
 
 use super::rows::instance_rows;
 use super::rows::node_rows;

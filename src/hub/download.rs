@@ -3,14 +3,14 @@
 //! Called by [`super`]. A part that is there already is gone on with, whoever left it. Never: shows a snapshot a file that is not
 //! whole and right. One process fetches a file, the others wait for it: the lock is the one of the hub's own tools.
 
+use std::fs;
 use std::fs::File;
 use std::fs::TryLockError;
-use std::fs;
+use std::io;
 use std::io::Read;
 use std::io::Seek;
 use std::io::SeekFrom;
 use std::io::Write;
-use std::io;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;

@@ -13,7 +13,7 @@ macro_rules! hand_on {
 #[macro_export]
 macro_rules! handed_on {
     (capabilities) => {
-        fn capabilities(&self) -> &$crate::contract::Capabilities {
+        fn capabilities(&self) -> &::starling_protocol::model::Capabilities {
             self.inner.capabilities()
         }
     };
@@ -41,7 +41,7 @@ macro_rules! handed_on {
         }
     };
     (load) => {
-        fn load(&self) -> $crate::contract::EngineLoad {
+        fn load(&self) -> ::starling_protocol::load::EngineLoad {
             self.inner.load()
         }
     };
@@ -135,23 +135,23 @@ macro_rules! handed_on {
     (open_tiers) => {
         fn open_tiers(
             &mut self,
-            options: &::starling_kv::tier::TierOptions,
-        ) -> ::std::result::Result<(), ::starling_kv::tier::DiskError> {
+            options: &::starling_kv::offload::TierOptions,
+        ) -> ::std::result::Result<(), ::starling_kv::offload::DiskError> {
             self.inner.open_tiers(options)
         }
     };
     (tier_inventory) => {
-        fn tier_inventory(&self) -> Vec<::starling_kv::tier::TierInventory> {
+        fn tier_inventory(&self) -> Vec<::starling_kv::offload::TierInventory> {
             self.inner.tier_inventory()
         }
     };
     (tier_stats) => {
-        fn tier_stats(&self) -> Option<::starling_kv::tier::TierStats> {
+        fn tier_stats(&self) -> Option<::starling_kv::offload::TierStats> {
             self.inner.tier_stats()
         }
     };
     (tier_reader) => {
-        fn tier_reader(&self) -> Option<::starling_kv::tier::TierReader> {
+        fn tier_reader(&self) -> Option<::starling_kv::offload::TierReader> {
             self.inner.tier_reader()
         }
     };

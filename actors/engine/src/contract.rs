@@ -1,134 +1,38 @@
 //! What every engine promises, and the data that crosses that line.
 
+use starling_protocol::load::EngineLoad;
+use starling_protocol::model::Capabilities;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SampledToken;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::BlockHash;
-use starling_ids::ModelId;
 use starling_ids::TokenId;
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
-use starling_kv::tier::DiskError;
-use starling_kv::tier::TierInventory;
-use starling_kv::tier::TierOptions;
-use starling_kv::tier::TierReader;
-use starling_kv::tier::TierStats;
+use starling_kv::offload::DiskError;
+use starling_kv::offload::TierInventory;
+use starling_kv::offload::TierOptions;
+use starling_kv::offload::TierReader;
+use starling_kv::offload::TierStats;
 use thiserror::Error;
 
 use crate::backend::BlockSlot;
 use crate::backend::KvMemory;
-use crate::guide::Guide;
-use crate::guide::GuideError;
 pub use crate::scheduler::Adoption;
 pub use crate::scheduler::Carried;
 pub use crate::scheduler::HandedOver;
-
-/// What a model is, as far as anyone who does not hold its weights must know. Travels in the directory.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ModelCard {
-    /// The name it is served under.
-    pub id: ModelId,
-    /// `llama`, or `simulated`.
-    pub architecture: String,
-    /// Identifies the weights and model configuration: a content digest or a hub commit. Empty if there are no weights.
-    pub checkpoint: String,
-    /// Longest prompt plus answer, in tokens.
-    pub context_length: u32,
-    /// Number of token ids; every id is below it.
-    pub vocab_size: u32,
-    /// Tokens per KV block.
-    pub block_tokens: u32,
-    /// sha256 of the tokenizer bundle, hex. Names the bundle when it is fetched over the mesh.
-    pub bundle_digest: String,
-    /// Tokens that end an answer.
-    pub eos_ids: Vec<TokenId>,
-    /// Seeds the block hashes of this model; see [`crate::KvIdentity`]. A request adds adapter and salt.
-    pub hash_seed: HashSeed,
-}
-
-/// Bounds of one engine.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EngineLimits {
-    /// Sequences decoded in one step.
-    pub sequences_max: u32,
-    /// Sequences queued behind them; one more is refused with [`SubmitError::Full`].
-    pub waiting_max: u32,
-    /// Tokens computed in one step, prefill chunks and decodes together.
-    pub batch_tokens_max: u32,
-    /// KV blocks in the pool.
-    pub kv_blocks: u32,
-}
-
-/// What an engine offers. An external engine may report different values after it reconnects.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Capabilities {
-    /// The model.
-    pub card: ModelCard,
-    /// Digest of the KV layout; blocks move only between equal layouts.
-    pub layout_digest: u64,
-    /// Bounds.
-    pub limits: EngineLimits,
-}
+use starling_protocol::structured_output::Guide;
+use starling_protocol::structured_output::GuideError;
 
 /// A sequence inside one engine; the caller chooses it and never uses it twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SequenceId(pub u64);
-
-/// How the next token is chosen. Greedy when `temperature` is 0.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SamplingParams {
-    /// 0 to 2; 0 is greedy.
-    pub temperature: f32,
-    /// (0, 1]; nucleus mass.
-    pub top_p: f32,
-    /// Keep the k likeliest; 0 keeps all.
-    pub top_k: u32,
-    /// [0, 1]; drop tokens below this share of the likeliest.
-    pub min_p: f32,
-    /// Same seed, same prompt, same parameters: same tokens. The draw at position i depends on (seed, i) alone.
-    pub seed: u64,
-    /// (0, 2]; 1 is off; divides positive logits of tokens already in prompt or answer, multiplies negative ones.
-    pub repetition_penalty: f32,
-    /// [-2, 2]; subtracted once from tokens already in the answer.
-    pub presence_penalty: f32,
-    /// [-2, 2]; subtracted per occurrence in the answer.
-    pub frequency_penalty: f32,
-    /// Added to logits; (token, bias in [-100, 100]).
-    pub logit_bias: Vec<(TokenId, f32)>,
-}
-
-impl SamplingParams {
-    /// The likeliest token each time, nothing else.
-    #[must_use]
-    pub fn greedy() -> Self {
-        Self {
-            temperature: 0.0,
-            top_p: 1.0,
-            top_k: 0,
-            min_p: 0.0,
-            seed: 0,
-            repetition_penalty: 1.0,
-            presence_penalty: 0.0,
-            frequency_penalty: 0.0,
-            logit_bias: Vec::new(),
-        }
-    }
-}
-
-/// When a sequence ends. Stop *strings* are the gateway's, which holds the text.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StopParams {
-    /// At most this many new tokens, at least 1.
-    pub tokens_max: u32,
-    /// No stop token is chosen before this many.
-    pub tokens_min: u32,
-    /// Tokens that end the sequence besides the model's own; the one that ends it is reported.
-    pub token_ids: Vec<TokenId>,
-    /// Go on past the model's end-of-sequence tokens.
-    pub ignore_eos: bool,
-}
 
 /// One sequence to complete.
 #[derive(Debug, Clone, PartialEq)]
@@ -154,39 +58,6 @@ pub struct SequenceRequest {
     pub guide: Option<Guide>,
 }
 
-/// A token and how likely it was, natural logarithm, before temperature and filters.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct TokenLogprob {
-    /// The token.
-    pub id: TokenId,
-    /// ln p.
-    pub logprob: f32,
-}
-
-/// One chosen token.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct SampledToken {
-    /// The token.
-    pub id: TokenId,
-    /// ln p, when asked for.
-    pub logprob: Option<f32>,
-    /// The likeliest, best first, when asked for.
-    pub top: Vec<TokenLogprob>,
-}
-
-/// Why a sequence ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum FinishReason {
-    /// An end-of-sequence or stop token; it is the last token of the last delta.
-    Stop,
-    /// Token budget or context used up.
-    Length,
-    /// Cancelled by the caller; no delta follows.
-    Cancelled,
-    /// The engine failed on it; the client sees an error, never a short answer.
-    Error,
-}
-
 /// What one step did for one sequence.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SequenceDelta {
@@ -198,32 +69,6 @@ pub struct SequenceDelta {
     pub cached_tokens: Option<u32>,
     /// Set once, on the last delta.
     pub finish: Option<FinishReason>,
-}
-
-/// The engine's own account of how busy it is: the truth for its queue.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EngineLoad {
-    /// Sequences in the batch.
-    pub running: u32,
-    /// Sequences queued.
-    pub waiting: u32,
-    /// Prompt tokens still to be computed, running and waiting together.
-    pub prefill_tokens: u64,
-    /// Blocks pinned by live sequences.
-    pub blocks_pinned: u32,
-    /// Blocks kept for reuse.
-    pub blocks_cached: u32,
-    /// Blocks in the pool.
-    pub blocks_total: u32,
-    /// Tokens sampled since start.
-    pub tokens_generated: u64,
-    /// Prompt tokens computed since start.
-    pub tokens_prefilled: u64,
-    /// Prompt tokens taken from the cache since start.
-    pub tokens_cached: u64,
-    /// Tokens of answers begun elsewhere, and of their prompts, that were computed here again since start.
-    #[serde(default)]
-    pub tokens_recomputed: u64,
 }
 
 /// A step that was computed in another process, as far as it could be seen from here.

@@ -7,15 +7,15 @@ use starling_ids::ModelId;
 use starling_kv::layout::KvLayout;
 use thiserror::Error;
 
-use crate::bundle::TokenizerBundle;
 use crate::contract::Engine;
-use crate::contract::ModelCard;
 use crate::contract::SubmitError;
 use crate::embedded::EmbeddedModel;
-use crate::guide::Guide;
 use crate::identity::IdentityOptions;
 use crate::sidecar::Dialect;
 use crate::simulated::SimulatedModel;
+use starling_protocol::model::ModelCard;
+use starling_protocol::structured_output::Guide;
+use starling_protocol::tokenizer::TokenizerBundle;
 
 /// Which engine computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

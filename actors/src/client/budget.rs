@@ -1,6 +1,6 @@
 //! Pays for requests of tenants with a budget: from the lease in hand, or from a new one.
 //!
-//! Called by the generate loop before a request is routed. Decisions are in [`crate::route::budget::lessee`]; here are the
+//! Called by the generate loop before a request is routed. Decisions are in [`crate::rate_limit::quota::lessee`]; here are the
 //! clock, the lock and the question to the owner. A request that finds the lease used up asks for the next one, and others of
 //! its tenant wait for the same answer. Bounds: one question a tenant at a time (tenants share [`DESKS`] desks), [`ASK_MAX`]
 //! for its answer, [`ASKS_MAX`] for one request.
@@ -15,25 +15,25 @@ use std::time::Duration;
 use std::time::Instant;
 
 use futures::StreamExt;
-use futures::stream::BoxStream;
 use futures::stream;
+use futures::stream::BoxStream;
 use starling_cluster::discovery::InstanceKind;
-use starling_engine::FinishReason;
-use starling_ids::Metric;
+use starling_metrics::Metric;
+use starling_protocol::sampling::FinishReason;
 
-use super::Call;
-use super::Inner;
-use crate::generate::GenerateError;
-use crate::generate::GenerateFrame;
-use crate::names;
-use crate::route::budget::Lease;
-use crate::route::budget::LeaseAsk;
-use crate::route::budget::Standing;
-use crate::route::budget::burst;
-use crate::route::budget::lessee::Lessee;
-use crate::route::budget::lessee::OutputLimit;
-use crate::route::budget::lessee::Spend;
-use crate::route::budget::owners;
+use crate::client::Call;
+use crate::client::Inner;
+use crate::rate_limit::quota::Lease;
+use crate::rate_limit::quota::LeaseAsk;
+use crate::rate_limit::quota::burst;
+use crate::rate_limit::quota::lessee::Lessee;
+use crate::rate_limit::quota::lessee::OutputLimit;
+use crate::rate_limit::quota::lessee::Spend;
+use crate::rate_limit::quota::owners;
+use starling_protocol::endpoints;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::rate_limit::Standing;
 
 /// Longest wait for an owner's answer; then this client takes its own part.
 const ASK_MAX: Duration = Duration::from_millis(1_500);
@@ -236,7 +236,7 @@ async fn lease(inner: &Inner, ask: &LeaseAsk) -> Option<Lease> {
     let live = if catalog.routers.is_empty() { &catalog.routers_suspect } else { &catalog.routers };
     let owner = owners(&ask.tenant, live.clone()).into_iter().next()?;
     let body = rmp_serde::to_vec(ask).ok()?;
-    match inner.view.mesh().call(&owner, names::OP_BUDGET, body.into(), ASK_MAX).await {
+    match inner.view.mesh().call(&owner, endpoints::OP_BUDGET, body.into(), ASK_MAX).await {
         Ok(bytes) => rmp_serde::from_slice(&bytes).ok(),
         Err(error) => {
             tracing::debug!(%owner, %error, "the owner of a tenant's budget gave no lease");

@@ -8,15 +8,15 @@ use std::sync::Mutex;
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use starling_engine::ModelCard;
-use starling_engine::TokenizerBundle;
+use starling_protocol::model::ModelCard;
+use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::REACH_WAIT;
-use crate::generate::GenerateError;
-use crate::route::catalog::CatalogModel;
 use crate::view::View;
+use starling_protocol::generate::GenerateError;
+use starling_router::catalog::CatalogModel;
 
 /// Bundles kept.
 const KEPT_MAX: usize = 64;

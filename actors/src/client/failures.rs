@@ -13,8 +13,8 @@ use std::time::Instant;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
-use crate::route::breaker::Breaker;
-use crate::route::retries::Retries;
+use starling_router::breaker::Breaker;
+use starling_router::retries::Retries;
 
 /// Workers remembered; more, and it begins anew.
 const KEPT_MAX: usize = 1_024;
@@ -87,7 +87,7 @@ mod tests {
     use starling_ids::NodeId;
 
     use super::*;
-    use crate::route::breaker::FAULTS;
+    use starling_router::breaker::FAULTS;
 
     #[test]
     fn a_new_life_is_not_held_to_the_faults_of_the_last() {

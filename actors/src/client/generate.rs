@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use starling_cluster::stream::Context;
+use starling_cluster::transport::stream::Context;
 use starling_ids::RequestId;
 use tokio::time::Instant;
 use tokio::time::timeout_at;
@@ -18,11 +18,11 @@ use super::REACH_WAIT;
 use super::budget::pay;
 use super::journey::Journey;
 use super::question::Hashing;
-use crate::generate::GenerateError;
-use crate::generate::NO_DEADLINE;
-use crate::generate::ServedModel;
-use crate::route::versions;
-use crate::route::wishes::Wishes;
+use starling_protocol::constraints::Wishes;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::NO_DEADLINE;
+use starling_protocol::model::ServedModel;
+use starling_protocol::version_selection;
 
 pub(super) async fn generate(inner: &Arc<Inner>, mut call: Call) -> Result<GenerateStream, GenerateError> {
     let deadline = Instant::now() + call.time_left.min(NO_DEADLINE);
@@ -69,7 +69,7 @@ fn select_version(inner: &Inner, call: &Call) -> Result<ServedModel, GenerateErr
         }
     }
     let key = call.session.as_ref().map_or(call.request.0 as u64, |session| XxHash3_64::oneshot(session.as_bytes()));
-    versions::rank(&mut candidates, key);
+    version_selection::rank(&mut candidates, key);
     let prompt = spec.prompt.len();
     let fitting = candidates.into_iter().find(|served| prompt < served.card.context_length as usize);
     fitting.ok_or(GenerateError::ContextLength { prompt, context })

@@ -3,21 +3,21 @@
 //! Called by [`super::ClusterClient::generate`] and by the stream of its frames. A request goes elsewhere at once when it
 //! was refused or could not be sent. A request that was lost mid-answer goes on elsewhere from its prompt and the tokens
 //! that reached this client: draws depend on seed and position alone, so the answer is the one that the lost worker would
-//! have given. Bounds: [`TRIES_MAX`] workers for each beginning, all tries together within [`crate::route::retries`], [`FRUITLESS_MAX`] losses without a new token between
+//! have given. Bounds: [`TRIES_MAX`] workers for each beginning, all tries together within [`starling_router::retries`], [`FRUITLESS_MAX`] losses without a new token between
 //! them, [`REACH_WAIT`] for a link to come back before it began and [`WAIT_MAX`] for a worker after, the call's own deadline over all.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_cluster::stream::Context;
-use starling_cluster::stream::FaultKind;
-use starling_cluster::stream::Opened;
-use starling_cluster::stream::StreamError;
+use starling_cluster::transport::stream::Context;
+use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::StreamError;
 use starling_ids::AttemptId;
 use starling_ids::Incarnation;
-use starling_ids::Metric;
 use starling_ids::WorkerId;
+use starling_metrics::Metric;
 use tokio::time::Instant;
 use tokio::time::timeout;
 use tokio::time::timeout_at;
@@ -30,19 +30,19 @@ use super::question::Hashing;
 use super::route::Hold;
 use super::route::Routed;
 use super::route::route;
-use super::slip::Slip;
 use super::stream::Leg;
-use crate::generate::Accepted;
-use crate::generate::GenerateError;
-use crate::generate::GenerateFrame;
-use crate::generate::GenerateSpec;
-use crate::generate::KvSource;
-use crate::generate::Moves;
-use crate::generate::RouteNote;
-use crate::generate::RouteRequest;
-use crate::generate::SoFar;
-use crate::names;
-use crate::route::wishes::REVISION;
+use starling_protocol::constraints::REVISION;
+use starling_protocol::decision_trace::Slip;
+use starling_protocol::disagg::KvSource;
+use starling_protocol::endpoints;
+use starling_protocol::generate::Accepted;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate::Moves;
+use starling_protocol::generate::SoFar;
+use starling_protocol::routing::RouteNote;
+use starling_protocol::routing::RouteRequest;
 
 /// Workers tried for one beginning of a request.
 const TRIES_MAX: u32 = 3;
@@ -83,7 +83,7 @@ pub(super) struct Journey {
     moves: Option<Moves>,
 }
 
-/// [`crate::generate::WorkerRequest`] without owning it.
+/// [`starling_protocol::generate::WorkerRequest`] without owning it.
 #[derive(Serialize)]
 struct Sent<'a> {
     spec: &'a GenerateSpec,
@@ -294,7 +294,7 @@ impl Journey {
         // A token takes up to five bytes; a buffer that grows with them is copied again and again.
         let mut body = Vec::with_capacity(SENT_BYTES + 5 * self.spec.prompt.len());
         rmp_serde::encode::write(&mut body, &sent).map_err(|error| StreamError::Broken(error.to_string()))?;
-        let endpoint = names::worker_generate(routed.worker.index);
+        let endpoint = endpoints::worker_generate(routed.worker.index);
         let mesh = self.inner.view.mesh();
         let (node, context) = (&routed.worker.node, self.context.clone());
         let opening = mesh.open(node, routed.incarnation, &endpoint, context, body.into());

@@ -4,7 +4,7 @@
 //! others. Never: holds text, HTTP or a KV block. What a request holds (its reservation, its worker stream, its
 //! count) lies in its [`GenerateStream`] and goes with it.
 
-mod budget;
+pub(crate) mod budget;
 mod bundle;
 mod failures;
 mod generate;
@@ -14,32 +14,32 @@ mod outcome;
 mod own_load;
 mod question;
 mod route;
-mod slip;
 mod stream;
 
+use starling_protocol::generate::BatchPart;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use starling_cluster::stream::Baggage;
-use starling_engine::ModelCard;
-use starling_engine::TokenizerBundle;
 use starling_ids::ModelId;
 use starling_ids::RequestId;
+use starling_ids::baggage::Baggage;
+use starling_protocol::model::ModelCard;
+use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::time::Instant;
 
-use crate::generate::GenerateError;
-use crate::generate::GenerateSpec;
-use crate::generate::ServedModel;
 use crate::indexer::knowledge::Knowledge;
-use crate::route::budget::Standing;
-use crate::route::catalog::Catalog;
-use crate::route::wishes::Wishes;
 use crate::view::View;
 use budget::Budgets;
 use bundle::Bundles;
 use failures::Failures;
 use own_load::OwnLoad;
-pub use slip::Slip;
+use starling_protocol::constraints::Wishes;
+use starling_protocol::decision_trace::Slip;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::model::ServedModel;
+use starling_protocol::rate_limit::Standing;
+use starling_router::catalog::Catalog;
 pub use stream::GenerateStream;
 
 /// How long a shard in whose queue a request waits may say nothing.
@@ -58,7 +58,7 @@ pub struct Call {
     pub spec: GenerateSpec,
     /// This call's position and scheduling class within its batch.
     pub part: BatchPart,
-    /// Time left until the total timeout, or [`crate::generate::NO_DEADLINE`].
+    /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
     pub time_left: Duration,
     /// W3C `traceparent`, when the client sent one.
     pub trace_parent: Option<String>,
@@ -78,17 +78,6 @@ pub struct Call {
     pub wishes: Wishes,
     /// Where the decisions are written down, for one who wants to know them.
     pub slip: Option<Slip>,
-}
-
-/// Describes one call of a request with several prompts or choices. The default is a standalone request.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct BatchPart {
-    /// Unique among the calls of the request.
-    pub index: u32,
-    /// Run only on spare capacity: never queue, and fail with [`GenerateError::Overloaded`] when there is none.
-    pub best_effort: bool,
-    /// The prompt tokens are charged to the rate limit by another call with the same prompt.
-    pub prompt_charged: bool,
 }
 
 /// The cluster as a client sees it. Cheap to clone.

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use starling_cluster::stream::StreamError;
-use starling_ids::Metric;
+use starling_cluster::transport::stream::StreamError;
 use starling_ids::WorkerId;
+use starling_metrics::Metric;
 use tokio::time::timeout;
 
 use super::journey::Journey;
 use super::stream::Leg;
-use crate::generate::Moves;
-use crate::generate::Said;
-use crate::generate::WayNote;
+use starling_protocol::generate::Moves;
+use starling_protocol::generate::Said;
+use starling_protocol::generate::WayNote;
 
 /// Longest wait for another worker that takes it.
 const LOOK_MAX: Duration = Duration::from_secs(30);

@@ -2,13 +2,13 @@
 //!
 //! Called by the generate loop and by the stream. This is the one table from stream errors to [`GenerateError`].
 
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
-use starling_cluster::stream::StreamError;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::StreamError;
 use starling_ids::WorkerId;
 
-use crate::generate::GenerateError;
-use crate::generate::TENANT;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::routing::TENANT;
 
 /// Retry time told when nobody named one, milliseconds.
 const RETRY_AFTER_MS: u64 = 1_000;

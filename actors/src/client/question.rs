@@ -3,17 +3,17 @@
 //! Called by the generate loop and by the request's way. A request that goes on elsewhere brings prompt and answer along, so
 //! the question counts both: their tokens are what the next worker computes, and their full blocks are what it may hold. Pure.
 
-use starling_engine::ModelCard;
-use starling_engine::ModelVersion;
 use starling_kv::hash::HashSeed;
 use starling_kv::hash::block_hash;
 use starling_kv::hash::block_hashes;
+use starling_protocol::model::ModelCard;
+use starling_protocol::model::ModelVersion;
 
 use super::Call;
-use crate::generate::GenerateSpec;
-use crate::generate::RouteRequest;
-use crate::generate::VersionedModel;
-use crate::route::wishes::Wishes;
+use starling_protocol::constraints::Wishes;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::model::VersionedModel;
+use starling_protocol::routing::RouteRequest;
 
 /// How the blocks of one request are hashed.
 #[derive(Debug, Clone, Copy)]
@@ -85,9 +85,9 @@ mod tests {
     use starling_ids::TokenId;
 
     use super::*;
-    use crate::generate::SoFar;
     use crate::testing::TestModel;
     use crate::testing::spec;
+    use starling_protocol::generate::SoFar;
 
     fn asked(spec: &GenerateSpec, hashing: Hashing) -> RouteRequest {
         hashing.question(&Call {

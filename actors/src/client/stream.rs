@@ -11,16 +11,16 @@ use std::task::Poll;
 use bytes::Bytes;
 use futures::Stream;
 use futures::StreamExt;
-use futures::stream::BoxStream;
 use futures::stream;
-use starling_cluster::stream::FaultKind;
-use starling_cluster::stream::Opened;
-use starling_cluster::stream::StreamError;
-use starling_cluster::stream::StreamRx;
+use futures::stream::BoxStream;
+use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::Opened;
+use starling_cluster::transport::stream::StreamError;
+use starling_cluster::transport::stream::StreamRx;
 use starling_ids::AttemptId;
 use starling_ids::Incarnation;
-use starling_ids::Metric;
 use starling_ids::WorkerId;
+use starling_metrics::Metric;
 use tokio::time::Instant;
 
 use super::budget::Charge;
@@ -32,12 +32,12 @@ use super::outcome::is_fault;
 use super::outcome::lost;
 use super::route::Hold;
 use super::route::Routed;
-use crate::generate::GenerateError;
-use crate::generate::GenerateFrame;
-use crate::generate::RouteNote;
-use crate::generate::Said;
-use crate::generate::WayNote;
-use crate::route::receipt::Outcome;
+use starling_protocol::decision::Outcome;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::Said;
+use starling_protocol::generate::WayNote;
+use starling_protocol::routing::RouteNote;
 
 /// Frames in order; ends after the last answer's finish. After an error there is nothing more.
 pub struct GenerateStream {

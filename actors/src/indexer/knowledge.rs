@@ -16,7 +16,6 @@ use std::time::Instant;
 
 use starling_ids::BlockHash;
 use starling_ids::Incarnation;
-use starling_ids::Metric;
 use starling_ids::WorkerId;
 use starling_kv::events::EventBatch;
 use starling_kv::events::EventCursor;
@@ -30,14 +29,15 @@ use starling_kv::index::IndexLimits;
 use starling_kv::index::Overlap;
 use starling_kv::index::PrefixIndex;
 use starling_kv::index::Tier;
+use starling_metrics::Metric;
 
 use super::guesses::Guesses;
-use crate::report::BucketAsk;
-use crate::report::BucketPart;
-use crate::report::CacheDigests;
-use crate::report::InventoryPart;
-use crate::report::LoadReport;
-use crate::report::ReadUpTo;
+use starling_protocol::load::LoadReport;
+use starling_protocol::worker_events::BucketAsk;
+use starling_protocol::worker_events::BucketPart;
+use starling_protocol::worker_events::CacheDigests;
+use starling_protocol::worker_events::InventoryPart;
+use starling_protocol::worker_events::ReadUpTo;
 
 /// A worker not heard for this long is not given requests while there are others.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);

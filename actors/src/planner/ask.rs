@@ -13,20 +13,20 @@ use serde::Serialize;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
 
 use super::PlannerShared;
-use crate::names;
-use crate::plan::Raw;
-use crate::plan::SeenAll;
-use crate::plan::WorkerSeen;
-use crate::route::catalog::Catalog;
-use crate::route::catalog::CatalogWorker;
-use crate::route::split::Role;
+use super::policy::Raw;
+use super::policy::SeenAll;
+use super::policy::WorkerSeen;
+use starling_protocol::disagg::Role;
+use starling_protocol::endpoints;
+use starling_router::catalog::Catalog;
+use starling_router::catalog::CatalogWorker;
 
 /// Longest wait for one answer.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -45,12 +45,12 @@ pub(super) fn serve(shared: &Arc<PlannerShared>) {
         let answer = own.shard.seen().ok_or_else(restarting).and_then(|seen| encode(&seen));
         Box::pin(std::future::ready(answer))
     };
-    mesh.serve_op(names::OP_SEEN, Arc::new(seen));
+    mesh.serve_op(endpoints::OP_SEEN, Arc::new(seen));
     let own = shared.clone();
     let rows = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
         Box::pin(std::future::ready(encode(&own.rows())))
     };
-    mesh.serve_op(names::OP_PLAN, Arc::new(rows));
+    mesh.serve_op(endpoints::OP_PLAN, Arc::new(rows));
 }
 
 fn encode<T: Serialize>(value: &T) -> Result<Bytes, Fault> {
@@ -61,7 +61,7 @@ fn encode<T: Serialize>(value: &T) -> Result<Bytes, Fault> {
 /// Asks every router what it has seen.
 pub(super) async fn seen(mesh: &Mesh, routers: &[NodeId]) -> SeenBy {
     let ask = |router: NodeId| async move {
-        let answer = mesh.call(&router, names::OP_SEEN, Bytes::new(), ANSWER_MAX).await;
+        let answer = mesh.call(&router, endpoints::OP_SEEN, Bytes::new(), ANSWER_MAX).await;
         let told = answer.map_err(|fault| fault.to_string());
         let told = told.and_then(|bytes| rmp_serde::from_slice(&bytes).map_err(|error| error.to_string()));
         let told = told.inspect_err(|error| tracing::debug!(%router, error, "a router does not tell what it has seen"));
@@ -122,13 +122,13 @@ fn stands_alone(snapshot: &Snapshot, worker: &WorkerId) -> bool {
 
 /// Gives a worker a role.
 pub(super) async fn set_role(mesh: &Mesh, worker: &WorkerId, role: Role) -> Result<(), String> {
-    let _before: Role = tell(mesh, names::OP_ROLE, worker, role).await?;
+    let _before: Role = tell(mesh, endpoints::OP_ROLE, worker, role).await?;
     Ok(())
 }
 
 /// Drains a worker; the requests that it has still.
 pub(super) async fn drain(mesh: &Mesh, worker: &WorkerId) -> Result<u64, String> {
-    tell(mesh, names::OP_DRAIN, worker, ()).await
+    tell(mesh, endpoints::OP_DRAIN, worker, ()).await
 }
 
 /// Whether a worker that is being drained has nothing to do any more, or is gone.

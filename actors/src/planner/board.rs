@@ -11,10 +11,10 @@ use serde::Serialize;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 
-use crate::plan::Action;
-use crate::plan::Mode;
-use crate::plan::Outlook;
-use crate::plan::Rules;
+use super::policy::Action;
+use super::policy::Mode;
+use super::policy::Outlook;
+use super::policy::Rules;
 
 /// Decisions remembered of each model.
 pub const PAST_MAX: usize = 16;

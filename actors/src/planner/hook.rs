@@ -18,11 +18,11 @@ use tokio::process::Child;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::plan::Action;
-use crate::plan::Decision;
-use crate::plan::Fleet;
-use crate::plan::Observation;
-use crate::route::split::Role;
+use super::policy::Action;
+use super::policy::Decision;
+use super::policy::Fleet;
+use super::policy::Observation;
+use starling_protocol::disagg::Role;
 
 /// Version of the document. A field is only ever added; what has another meaning gets another number.
 pub const VERSION: u32 = 1;

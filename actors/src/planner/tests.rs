@@ -8,7 +8,6 @@ use bytes::Bytes;
 
 use super::board::PlanRow;
 use super::*;
-use crate::names;
 use crate::testing::Rig;
 use crate::testing::TestModel;
 use crate::testing::eventually;
@@ -17,11 +16,12 @@ use crate::testing::spec;
 use crate::testing::within;
 use crate::tree::NodeOptions;
 use crate::tree::WorkerRole;
+use starling_protocol::endpoints;
 
 /// What a node says that it plans.
 async fn rows(rig: &Rig) -> Vec<PlanRow> {
     let own = rig.mesh.node().clone();
-    let answer = rig.mesh.call(&own, names::OP_PLAN, Bytes::new(), Duration::from_secs(5)).await;
+    let answer = rig.mesh.call(&own, endpoints::OP_PLAN, Bytes::new(), Duration::from_secs(5)).await;
     rmp_serde::from_slice(&answer.expect("an answer")).expect("rows")
 }
 

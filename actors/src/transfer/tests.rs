@@ -1,174 +1,223 @@
-//! Tickets on both sides, event by event.
+mod rows;
 
-use starling_ids::AttemptId;
-use starling_ids::Incarnation;
-use starling_ids::NodeId;
-use starling_ids::RequestId;
+use starling_engine::EngineKind;
+use starling_engine::KernelChoice;
+use starling_engine::LoadedModel;
+use starling_engine::ModelOptions;
+use starling_engine::simulated::SimulatedModel;
+use starling_ids::ModelId;
+use starling_ids::TokenId;
 use starling_ids::WorkerId;
+use starling_kv::hash::block_hashes;
+use starling_protocol::sampling::StopParams;
 
-use super::holder::Asked;
-use super::holder::Holder;
-use super::holder::HolderEffect;
-use super::holder::Refusal;
-use super::holder::Word;
-use super::taker::Piece;
-use super::taker::Taker;
-use super::taker::TakerEffect;
-use super::taker::Wanted;
-use super::*;
+use crate::testing::Rig;
+use crate::testing::all;
+use crate::testing::eventually;
+use crate::testing::spec;
+use crate::testing::within;
+use starling_protocol::decision::Receipt;
+use starling_protocol::disagg::Role;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::GenerateSpec;
+use std::sync::Arc;
 
-mod layouts;
-mod world;
+mod guided;
+mod moving;
+mod raised;
+mod relaid;
+mod worth;
 
-const LAYOUT: (u64, u64) = (7, 100);
-
-fn party(name: &str, life: u64) -> Party {
-    let worker = WorkerId { node: NodeId::new(name).expect("name"), index: 0 };
-    Party { worker, incarnation: Incarnation(life) }
-}
-
-fn ms(ms: u64) -> Duration {
-    Duration::from_millis(ms)
-}
-
-fn limits() -> Limits {
-    Limits { lease: ms(500), tickets: 8, tickets_per_peer: 4, flights_per_peer: 2, quantum: 300 }
-}
-
-fn asked(request: u128, attempt: u32, ticket: u64) -> Asked {
-    Asked {
-        taker: party("d", 1),
-        ticket: TakerTicket(ticket),
-        holder: party("p", 1),
-        request: RequestId(request),
-        attempt: AttemptId(attempt),
-        layout: LAYOUT.0,
-        block_bytes: LAYOUT.1,
-        choice: 0,
-        shape: None,
-        numbers: 0,
-    }
-}
-
-fn wanted(request: u128, blocks: u32) -> Wanted {
-    Wanted {
-        request: RequestId(request),
-        attempt: AttemptId(1),
-        holder: party("p", 1),
-        first: 0,
-        room: (0..blocks).map(BlockSlot).collect(),
-        block_bytes: LAYOUT.1,
-    }
-}
-
-fn granted(indices: std::ops::Range<u32>) -> Vec<Granted> {
-    indices.map(|index| Granted { index, slot: BlockSlot(100 + index), checksum: 0, wave: 0 }).collect()
-}
-
-fn released(effects: &[HolderEffect]) -> usize {
-    let count = |effect: &HolderEffect| match effect {
-        HolderEffect::Release { slots, .. } => slots.len(),
-        HolderEffect::Ended { .. } => 0,
+fn simulated() -> Arc<dyn LoadedModel> {
+    let options = ModelOptions {
+        kind: EngineKind::Simulated,
+        path: None,
+        served_name: None,
+        threads: 1,
+        kv_bytes: 64 << 20,
+        sequences_max: 8,
+        waiting_max: 64,
+        batch_tokens_max: 256,
+        kernel: KernelChoice::Auto,
+        activations: starling_engine::Activations::default(),
+        identity: Default::default(),
     };
-    effects.iter().map(count).sum()
+    Arc::new(SimulatedModel::load(&options).expect("a model"))
 }
 
-#[test]
-fn xfr_03_a_lease_that_ran_out_is_expired_and_an_old_attempt_is_refused_by_its_id() {
-    let mut holder = Holder::new(party("p", 1), LAYOUT, limits());
-    let (first, _) = holder.open(ms(0), asked(1, 1, 1)).expect("open");
-    holder.pinned(first, &[BlockSlot(3), BlockSlot(4)]);
-    let (second, effects) = holder.open(ms(10), asked(1, 2, 2)).expect("a later attempt");
-    assert_eq!(released(&effects), 2, "{effects:?}");
-    // The end of the first attempt comes late: by either id it changes nothing of the second.
-    assert_eq!(holder.said(ms(20), (first, AttemptId(1)), Word::Complete), Err(NotOpen));
-    assert_eq!(holder.said(ms(20), (second, AttemptId(1)), Word::Complete), Err(NotOpen));
-    assert_eq!(holder.open(ms(20), asked(1, 1, 3)), Err(Refusal::OldAttempt { newest: AttemptId(2) }));
-    assert_eq!(holder.open_tickets(), 1);
-    // A transfer of 2 s under a lease of 500 ms that nobody renews.
-    let mut taker = Taker::new(limits());
-    let ticket = taker.want(ms(0), wanted(1, 2));
-    taker.accepted(ms(0), ticket, second).expect("open");
-    taker.granted(ms(10), (ticket, second), &granted(0..2)).expect("granted");
-    let (_, _, pieces) = taker.next(&party("p", 1)).expect("a transfer");
-    let effects = taker.tick(ms(600));
-    assert_eq!(effects, [TakerEffect::Ended { ticket, end: End::Expired }], "its room waits for the transport");
-    let effects = taker.landed(ms(2_000), ticket, (&pieces, Ok(())));
-    let [TakerEffect::Settled { end: End::Expired, ready, spare, .. }] = &effects[..] else { panic!("{effects:?}") };
-    assert!(ready.is_empty() && spare.len() == 2, "what came late is not used");
-    assert_eq!(released(&holder.tick(ms(600))) + holder.pins() + holder.open_tickets(), 0);
+/// A long prompt; `salt` keeps the caches of two runs of it apart.
+fn long(kind: TokenId, tokens: u32, salt: &str) -> GenerateSpec {
+    let prompt = (0..tokens).map(|at| (kind * 37 + at * at) % 200).collect();
+    let stop = StopParams { tokens_max: 40, tokens_min: 0, token_ids: Vec::new(), ignore_eos: true };
+    let model = ModelId::new("simulated").expect("name");
+    GenerateSpec { model, stop, cache_salt: Some(salt.to_owned()), ..spec(prompt, 40) }
 }
 
-#[test]
-fn xfr_05_a_taker_that_pauses_is_told_and_renewals_extend_the_lease() {
-    let mut holder = Holder::new(party("p", 1), LAYOUT, limits());
-    let (ticket, _) = holder.open(ms(0), asked(1, 1, 1)).expect("open");
-    holder.pinned(ticket, &[BlockSlot(1)]);
-    for at in 1..20 {
-        let renewed = holder.said(ms(at * 300), (ticket, AttemptId(1)), Word::Renew);
-        assert_eq!(renewed, Ok(Vec::new()), "at {}", at * 300);
-        assert_eq!(holder.tick(ms(at * 300 + 200)), Vec::new());
+fn text(frames: &[GenerateFrame]) -> Vec<TokenId> {
+    frames.iter().flat_map(|frame| frame.tokens.iter().map(|token| token.id)).collect()
+}
+
+/// One answer, by whom, and why there.
+async fn answer(rig: &Rig, spec: GenerateSpec) -> (Vec<TokenId>, WorkerId, Receipt) {
+    let call = rig.call(spec, std::time::Duration::from_secs(20));
+    let request = call.request;
+    let stream = rig.node.client().generate(call).await.expect("accepted");
+    let worker = stream.worker.clone();
+    let frames = all(stream).await.expect("an answer");
+    let finishes = frames.iter().filter(|frame| frame.finish.is_some()).count();
+    assert_eq!(finishes, 1, "one end");
+    let receipts = rig.node.explain(request).await;
+    (text(&frames), worker, receipts.last().cloned().expect("a receipt"))
+}
+
+/// Gives the workers of a node their roles, and waits until its router knows them and hears how blocks come to them.
+async fn roles(rig: &Rig, others: &[&Rig], roles: &[Role]) {
+    let workers = others.iter().flat_map(|rig| rig.node.workers()).collect::<Vec<_>>();
+    for (worker, role) in rig.node.workers().iter().chain(workers).zip(roles) {
+        worker.set_duty(*role);
     }
-    // A pause of two leases.
-    let effects = holder.tick(ms(19 * 300 + 1_000));
-    assert!(matches!(effects[0], HolderEffect::Ended { taker: TakerTicket(1), end: End::Expired, .. }), "{effects:?}");
-    assert_eq!(released(&effects), 1);
-    assert_eq!(holder.said(ms(7_000), (ticket, AttemptId(1)), Word::Renew), Err(NotOpen), "it hears that it is over");
-}
-
-#[test]
-fn xfr_06_room_of_a_given_up_pull_is_back_within_the_lease_whatever_the_other_side_does() {
-    let mut taker = Taker::new(limits());
-    for round in 0..100u64 {
-        let at = ms(round * 1_000);
-        let ticket = taker.want(at, wanted(u128::from(round), 4));
-        if round % 3 > 0 {
-            taker.accepted(at, ticket, HolderTicket(round)).expect("open");
+    // Decided by the router at its next look; a split request says that it has looked.
+    for at in 0..100 {
+        let (_, _, receipt) = answer(rig, long(90 + at, 400, "warm")).await;
+        if receipt.source.is_some() {
+            return;
         }
-        if round % 3 > 1 {
-            taker.granted(at, (ticket, HolderTicket(round)), &granted(0..4)).expect("granted");
+    }
+    panic!("no request was ever split");
+}
+
+fn tickets(rig: &Rig) -> (usize, usize) {
+    let faces = rig.node.workers().iter().filter_map(|worker| worker.seat.now());
+    let open = faces.filter_map(|port| port.kv.get().map(|kv| kv.open_tickets()));
+    open.fold((0, 0), |sum, open| (sum.0 + open.0, sum.1 + open.1))
+}
+
+/// Nothing is pinned, reserved or under a ticket.
+async fn empty(rig: &Rig) {
+    rig.at_rest().await;
+    eventually("no tickets", || tickets(rig) == (0, 0)).await;
+    let pinned = || {
+        let ports = rig.node.workers().iter().filter_map(|worker| worker.seat.now());
+        ports.map(|port| port.load.borrow().load.blocks_pinned).sum::<u32>()
+    };
+    eventually("no pins", || pinned() == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn split_answers_are_those_of_one_worker() {
+    let rig = Rig::with_model("split-equal", simulated(), 2).await;
+    let mut whole = Vec::new();
+    for kind in 0..6 {
+        whole.push(answer(&rig, long(kind, 700 + kind * 13, "whole")).await.0);
+    }
+    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
+    for (kind, whole) in (0..6).zip(&whole) {
+        let (split, worker, receipt) = answer(&rig, long(kind, 700 + kind * 13, "split")).await;
+        assert_eq!(split, *whole, "prompt {kind}");
+        assert_eq!((worker.index, receipt.source.map(|(_, source)| source.worker.index)), (1, Some(0)));
+    }
+    let decode = rig.node.workers()[1].seat.now().expect("alive");
+    let prefilled = decode.load.borrow().load;
+    empty(&rig).await;
+    let after = decode.load.borrow().load;
+    assert!(after.tokens_cached > after.tokens_prefilled, "{prefilled:?}: most of its prompts came as blocks");
+    rig.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_split_requests_at_once_and_clients_that_leave() {
+    let rig = Rig::with_model("split-many", simulated(), 2).await;
+    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
+    let whole: Vec<_> = futures::future::join_all((0..12).map(|kind| answer(&rig, long(kind, 600, "many")))).await;
+    let mut left = Vec::new();
+    for kind in 20..32 {
+        left.push(rig.generate(long(kind, 900, "left")).await.expect("accepted"));
+        if kind % 2 == 0 {
+            drop(left.pop());
         }
-        // Given up, or the other side dies without a word.
-        let effects = if round % 2 == 0 { taker.end(ticket, End::Aborted) } else { taker.tick(at + ms(500)) };
-        assert!(matches!(effects.last(), Some(TakerEffect::Settled { spare, .. }) if spare.len() == 4), "{effects:?}");
-        assert_eq!((taker.open_tickets(), taker.room()), (0, 0));
+        tokio::task::yield_now().await;
     }
+    drop(left);
+    empty(&rig).await;
+    for (kind, (text, _, _)) in (0..12).zip(whole) {
+        assert_eq!(answer(&rig, long(kind, 600, "again")).await.0, text);
+    }
+    empty(&rig).await;
+    rig.end().await;
 }
 
-#[test]
-fn xfr_08_each_side_names_a_ticket_by_its_own_id() {
-    // The ids differ on purpose; handing one where the other is meant does not compile.
-    let mut holder = Holder::new(party("p", 1), LAYOUT, limits());
-    let (first, _) = holder.open(ms(0), asked(1, 1, 70)).expect("open");
-    let (second, _) = holder.open(ms(0), asked(2, 1, 71)).expect("open");
-    holder.pinned(second, &[BlockSlot(9)]);
-    let effects = holder.said(ms(1), (second, AttemptId(1)), Word::Complete).expect("open");
-    let ended = HolderEffect::Ended { ticket: second, taker: TakerTicket(71), end: End::Complete };
-    assert_eq!(effects[0], ended);
-    assert_eq!(released(&effects), 1);
-    assert_eq!((holder.open_tickets(), holder.pins()), (1, 0));
-    assert!(first != second);
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn xfr_02_a_peer_whose_memory_is_new_is_reached_anew() {
+    let rig = Rig::with_model("split-restart", simulated(), 2).await;
+    let whole = answer(&rig, long(1, 800, "whole")).await.0;
+    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
+    for path in ["workers/0", "workers/1", "workers/transfer"] {
+        let salt = path.replace('/', "-");
+        // While it dies: whole, on whatever worker.
+        let (during, panicked) = futures::join!(answer(&rig, long(1, 800, &salt)), rig.mesh.book().inject_panic(path));
+        assert!(panicked);
+        assert_eq!(during.0, whole, "while {path} dies");
+        eventually("it lives again", || rig.restarts(path) == 1).await;
+        eventually("both serve", || rig.node.client().models().first().is_some_and(|model| model.workers == 2)).await;
+        let (after, ..) = answer(&rig, long(1, 800, &format!("{salt}-after"))).await;
+        assert_eq!(after, whole, "after {path} died");
+    }
+    roles(&rig, &[], &[Role::Prefill, Role::Decode]).await;
+    empty(&rig).await;
+    rig.end().await;
 }
 
-#[test]
-fn tickets_and_transfers_of_one_peer_are_bounded_and_take_turns() {
-    let mut holder = Holder::new(party("p", 1), LAYOUT, limits());
-    for request in 0..4 {
-        holder.open(ms(0), asked(request, 1, 1)).expect("open");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocks_cross_between_nodes() {
+    let router = Rig::with_model("split-one", simulated(), 1).await;
+    let seeds = vec![router.mesh.address().to_string()];
+    let other = Rig::join_model("split-two", simulated(), 1, seeds).await;
+    eventually("both heard", || router.node.heard() == 2).await;
+    let whole = answer(&router, long(5, 900, "whole")).await.0;
+    roles(&router, &[&other], &[Role::Prefill, Role::Decode]).await;
+    let (split, worker, receipt) = answer(&router, long(5, 900, "split")).await;
+    assert_eq!(split, whole);
+    assert_eq!(&worker.node, other.mesh.node());
+    assert_eq!(receipt.source.map(|(_, source)| source.worker.node), Some(router.mesh.node().clone()));
+    empty(&router).await;
+    empty(&other).await;
+    within("it leaves", other.end()).await;
+    router.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_prefix_is_pulled_from_a_peer_and_the_text_is_the_same() {
+    let router = Rig::with_model("pull-one", simulated(), 1).await;
+    let seeds = vec![router.mesh.address().to_string()];
+    let other = Rig::join_model("pull-two", simulated(), 1, seeds).await;
+    eventually("both heard", || router.node.heard() == 2).await;
+    let whole = answer(&router, long(7, 900, "whole")).await.0;
+    let (first, holder, _) = answer(&router, long(7, 900, "pull")).await;
+    let card = simulated().card().clone();
+    let prompt = long(7, 900, "pull").prompt;
+    let chain = block_hashes(card.hash_seed.scoped(None, Some("pull")), &prompt, card.block_tokens as usize);
+    eventually("indexed", || router.node.hit_blocks(&holder, &chain) == chain.len()).await;
+    // More at once than the one that has it all has places for.
+    let all = futures::future::join_all((0..24).map(|_| answer(&router, long(7, 900, "pull")))).await;
+    let mut pulled = 0;
+    for (text, worker, receipt) in all {
+        assert_eq!((&text, &text), (&first, &whole));
+        if let Some((to, source)) = receipt.source {
+            assert_eq!((source.compute, &source.worker, &worker), (false, &holder, &to));
+            pulled += 1;
+        }
     }
-    assert_eq!(holder.open(ms(0), asked(9, 1, 1)), Err(Refusal::Busy { limit: 4 }));
-    let mut taker = Taker::new(limits());
-    let (long, short) = (taker.want(ms(0), wanted(1, 20)), taker.want(ms(0), wanted(2, 2)));
-    for (ticket, blocks) in [(long, 0..20), (short, 0..2)] {
-        taker.accepted(ms(0), ticket, HolderTicket(ticket.0)).expect("open");
-        taker.granted(ms(0), (ticket, HolderTicket(ticket.0)), &granted(blocks)).expect("granted");
-    }
-    let peer = party("p", 1);
-    let (first, _, pieces) = taker.next(&peer).expect("a transfer");
-    assert_eq!((first, pieces.len()), (long, 3));
-    let (second, _, _) = taker.next(&peer).expect("another one");
-    assert_eq!(second, short);
-    assert_eq!(taker.next(&peer), None, "two are under way");
-    taker.landed(ms(1), long, (&pieces, Ok(())));
-    assert!(taker.next(&peer).is_some());
+    assert!(pulled > 0, "the other one took its blocks");
+    let prefilled = |rig: &Rig| {
+        let ports = rig.node.workers().iter().filter_map(|worker| worker.seat.now());
+        ports.map(|port| port.load.borrow().load.tokens_prefilled).sum::<u64>()
+    };
+    let without = if *router.mesh.node() == holder.node { &other } else { &router };
+    empty(without).await;
+    let computed = prefilled(without);
+    assert!(computed < 1_800, "{computed} tokens: what was pulled was not computed");
+    empty(&router).await;
+    empty(&other).await;
+    within("it leaves", other.end()).await;
+    router.end().await;
 }

@@ -14,7 +14,6 @@ use starling_engine::simulated::SimulatedModel;
 use starling_ids::ModelId;
 use starling_kv::hash::block_hashes;
 
-use crate::generate::GenerateSpec;
 use crate::testing::Rig;
 use crate::testing::TestModel;
 use crate::testing::all;
@@ -22,6 +21,7 @@ use crate::testing::eventually;
 use crate::testing::prompt;
 use crate::testing::spec;
 use crate::testing::within;
+use starling_protocol::generate::GenerateSpec;
 
 /// A router with a client, and two nodes that compute, all in one process but each a node of its own: streams
 /// between them go over links.

@@ -18,12 +18,10 @@ use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 use std::time::Instant;
 
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
-use starling_cluster::supervise::Tasks;
-use starling_engine::Capabilities;
+use starling_cluster::supervision::Tasks;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
 use starling_engine::Engine;
-use starling_engine::EngineLimits;
 use starling_engine::LoadedModel;
 use starling_engine::SequenceDelta;
 use starling_engine::SequenceFault;
@@ -37,8 +35,10 @@ use starling_engine::simulated::faults::Faulty;
 use starling_engine::stall::report_progress;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
-use starling_kv::tier::TierOptions;
-use starling_kv::tier::TierStats;
+use starling_kv::offload::TierOptions;
+use starling_kv::offload::TierStats;
+use starling_protocol::model::Capabilities;
+use starling_protocol::model::EngineLimits;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 
@@ -59,11 +59,11 @@ use super::port::Delivery;
 use super::port::Submission;
 use super::publisher::Publisher;
 use super::watchdog::Watchdog;
-use crate::report::LoadReport;
-use crate::transfer::Party;
-use crate::transfer_agent::AgentShared;
-use crate::transfer_agent::KvFace;
-use crate::transfer_agent::Place;
+use crate::transfer::AgentShared;
+use crate::transfer::KvFace;
+use crate::transfer::Place;
+use crate::transfer::lease::Party;
+use starling_protocol::load::LoadReport;
 
 /// Longest wait for a command while an engine says it is idle with requests in it.
 const RECHECK: Duration = Duration::from_millis(20);

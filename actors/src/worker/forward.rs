@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::Serialize;
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
-use starling_cluster::stream::StreamRx;
-use starling_cluster::stream::StreamTx;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::StreamRx;
+use starling_cluster::transport::stream::StreamTx;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -30,10 +30,10 @@ use super::port::Delivery;
 use super::port::Port;
 use super::publisher::SubscriberId;
 use super::publisher::encode;
-use crate::generate::NO_DEADLINE;
-use crate::generate::WayNote;
-use crate::report::LoadReport;
-use crate::report::WorkerNews;
+use starling_protocol::generate::NO_DEADLINE;
+use starling_protocol::generate::WayNote;
+use starling_protocol::load::LoadReport;
+use starling_protocol::worker_events::WorkerNews;
 
 /// How often a silent request stream shows that its worker is alive; well below the reader's inactivity limit.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);

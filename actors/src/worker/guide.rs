@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
-use starling_engine::Guide;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
+use starling_protocol::structured_output::Guide;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 

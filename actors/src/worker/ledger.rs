@@ -6,11 +6,11 @@
 
 use std::collections::HashMap;
 
-use starling_engine::FinishReason;
 use starling_engine::SequenceDelta;
 use starling_engine::SequenceId;
+use starling_protocol::sampling::FinishReason;
 
-use crate::generate::GenerateFrame;
+use starling_protocol::generate::GenerateFrame;
 
 /// A request at one worker; chosen by the worker, never used twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -5,18 +5,18 @@
 
 use std::time::Duration;
 
-use starling_engine::EngineLoad;
 use starling_engine::Measured;
-use starling_ids::Metric;
 use starling_ids::WorkerId;
-use starling_kv::tier::TierLoad;
-use starling_kv::tier::TierStats;
+use starling_kv::offload::TierLoad;
+use starling_kv::offload::TierStats;
+use starling_metrics::Metric;
+use starling_protocol::load::EngineLoad;
 use tokio::sync::watch;
 
-use super::rates::RateBook;
-use super::rates::StepFacts;
-use crate::report::LoadReport;
-use crate::route::below::TierRates;
+use starling_protocol::load::LoadReport;
+use starling_protocol::load::TierRates;
+use starling_router::step_time_model::RateBook;
+use starling_router::step_time_model::StepFacts;
 
 /// What was measured so far.
 #[derive(Debug)]

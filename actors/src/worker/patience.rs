@@ -1,12 +1,12 @@
 //! Whether blocks of a peer come sooner than they are computed here, and how long to wait for them. Pure.
 //!
 //! Called before a ticket is opened, with this worker's own rates: a router's choice may rest on an older account, and on the
-//! mean of many workers. The same comparison as the lower tiers make ([`starling_kv::tier`]), with the link in place of a disk.
+//! mean of many workers. The same comparison as the lower tiers make ([`starling_kv::offload`]), with the link in place of a disk.
 
 use std::time::Duration;
 
-use crate::route::rates::Rates;
-use crate::route::split::KvLink;
+use starling_protocol::disagg::KvLink;
+use starling_protocol::load::Rates;
 
 /// What a ticket costs besides its bytes, milliseconds.
 const TICKET_MS: f64 = 5.0;

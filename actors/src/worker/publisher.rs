@@ -18,17 +18,17 @@ use starling_kv::events::EventBatch;
 use starling_kv::events::KvEvent;
 use starling_kv::hash::BucketDigests;
 use starling_kv::index::Tier;
-use starling_kv::tier::TierInventory;
+use starling_kv::offload::TierInventory;
 use tokio::sync::mpsc;
 
-use crate::report::BUCKET_PART_BLOCKS;
-use crate::report::BucketAsk;
-use crate::report::BucketPart;
-use crate::report::CacheDigests;
-use crate::report::INVENTORY_PART_BLOCKS;
-use crate::report::InventoryPart;
-use crate::report::Subscribe;
-use crate::report::WorkerNews;
+use starling_protocol::worker_events::BUCKET_PART_BLOCKS;
+use starling_protocol::worker_events::BucketAsk;
+use starling_protocol::worker_events::BucketPart;
+use starling_protocol::worker_events::CacheDigests;
+use starling_protocol::worker_events::INVENTORY_PART_BLOCKS;
+use starling_protocol::worker_events::InventoryPart;
+use starling_protocol::worker_events::Subscribe;
+use starling_protocol::worker_events::WorkerNews;
 
 /// Frames that wait for a subscriber; one a step, so some seconds of a busy engine.
 pub(crate) const QUEUE_FRAMES: usize = 1_024;
@@ -278,7 +278,7 @@ mod tests {
     use starling_ids::NodeId;
 
     use super::*;
-    use crate::report::ReadUpTo;
+    use starling_protocol::worker_events::ReadUpTo;
 
     const PLAIN: Subscribe = Subscribe { digests: false, from: None };
 

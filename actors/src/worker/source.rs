@@ -8,15 +8,15 @@ use std::sync::Arc;
 use std::sync::mpsc::TrySendError;
 use std::time::Instant;
 
-use starling_cluster::stream::Context;
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
-use starling_engine::FinishReason;
+use starling_cluster::transport::stream::Context;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
 use starling_engine::SubmitError;
-use starling_ids::Metric;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::hash::block_hashes;
+use starling_metrics::Metric;
+use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
@@ -35,14 +35,14 @@ use super::port::Command;
 use super::port::Delivery;
 use super::port::Port;
 use super::port::Submission;
-use crate::generate::GenerateFrame;
-use crate::generate::GenerateSpec;
-use crate::generate::KvSource;
-use crate::transfer::End;
-use crate::transfer_agent::Heard;
-use crate::transfer_agent::KvFace;
-use crate::transfer_agent::Pull;
-use crate::transfer_agent::pull;
+use crate::transfer::Heard;
+use crate::transfer::KvFace;
+use crate::transfer::Pull;
+use crate::transfer::lease::End;
+use crate::transfer::pull;
+use starling_protocol::disagg::KvSource;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::GenerateSpec;
 
 /// A request and where its first blocks are.
 pub(crate) struct Sourced {

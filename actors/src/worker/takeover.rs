@@ -10,9 +10,9 @@ use std::sync::mpsc::TrySendError;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use starling_cluster::stream::Context;
-use starling_cluster::stream::Fault;
-use starling_cluster::stream::FaultKind;
+use starling_cluster::transport::stream::Context;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
@@ -36,14 +36,14 @@ use super::port::Delivery;
 use super::port::Port;
 use super::port::Submission;
 use super::source::busy;
-use crate::generate::GenerateSpec;
-use crate::generate::KvSource;
-use crate::generate::Moves;
-use crate::transfer::End;
-use crate::transfer_agent::Heard;
-use crate::transfer_agent::KvFace;
-use crate::transfer_agent::Pull;
-use crate::transfer_agent::pull;
+use crate::transfer::Heard;
+use crate::transfer::KvFace;
+use crate::transfer::Pull;
+use crate::transfer::lease::End;
+use crate::transfer::pull;
+use starling_protocol::disagg::KvSource;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate::Moves;
 
 /// Blocks that a request may fill while it is on its way; one that fills more is handed over before.
 const EXTRA_BLOCKS: usize = 6;

@@ -2,18 +2,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use starling_cluster::stream::Context;
-use starling_cluster::stream::FaultKind;
-use starling_cluster::stream::Incoming;
-use starling_cluster::stream::StreamError;
-use starling_cluster::stream::StreamHandler;
-use starling_engine::FinishReason;
+use starling_cluster::transport::stream::Context;
+use starling_cluster::transport::stream::FaultKind;
+use starling_cluster::transport::stream::Incoming;
+use starling_cluster::transport::stream::StreamError;
+use starling_cluster::transport::stream::StreamHandler;
 use starling_ids::RequestId;
+use starling_protocol::sampling::FinishReason;
 
 use super::*;
-use crate::generate::GenerateError;
-use crate::generate::WorkerRequest;
-use crate::route::queue::QueueConfig;
 use crate::testing::ERROR_TOKEN;
 use crate::testing::PANIC_TOKEN;
 use crate::testing::Rig;
@@ -23,6 +20,9 @@ use crate::testing::eventually;
 use crate::testing::prompt;
 use crate::testing::spec;
 use crate::testing::within;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::WorkerRequest;
+use starling_router::queue::QueueConfig;
 
 fn restarted(rig: &Rig, path: &str) -> impl FnMut() -> bool {
     let (book, path) = (rig.mesh.book().clone(), path.to_owned());
@@ -106,7 +106,7 @@ async fn cnt_03_another_incarnation_is_refused() {
     let body = Bytes::from(rmp_serde::to_vec(&request).expect("encodes"));
     let context = Context::new(RequestId(1), Duration::from_secs(5));
     let own = (rig.mesh.node(), rig.mesh.incarnation());
-    let error = rig.mesh.open(own.0, own.1, &names::worker_generate(0), context, body).await.expect_err("refused");
+    let error = rig.mesh.open(own.0, own.1, &endpoints::worker_generate(0), context, body).await.expect_err("refused");
     assert!(matches!(&error, StreamError::Rejected(fault) if fault.kind == FaultKind::StaleIncarnation), "{error}");
     rig.end().await;
 }
@@ -124,9 +124,9 @@ impl StreamHandler for Noting {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_gateway_hands_in_arrives_at_the_worker() {
     let rig = Rig::ready("worker-context", TestModel::new(), 1).await;
-    let door = rig.mesh.endpoints().get(&names::worker_generate(0)).expect("a worker");
+    let door = rig.mesh.endpoints().get(&endpoints::worker_generate(0)).expect("a worker");
     let (sender, contexts) = std::sync::mpsc::channel();
-    rig.mesh.endpoints().serve(names::worker_generate(0), Arc::new(Noting(door, sender)));
+    rig.mesh.endpoints().serve(endpoints::worker_generate(0), Arc::new(Noting(door, sender)));
     let mut call = rig.call(spec(prompt(1, 20), 1), Duration::from_secs(20));
     call.trace_parent = Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
     call.baggage.set("user", "Ada").expect("fits");

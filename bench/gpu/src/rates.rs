@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::task::Context;
 use std::task::Wake;
 use std::task::Waker;
-use std::thread::Thread;
 use std::thread;
+use std::thread::Thread;
 use std::time::Instant;
 
 use starling_cuda::DeviceMemory;

@@ -17,11 +17,11 @@ use starling_engine::EngineKind;
 use starling_engine::KernelChoice;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
-use starling_engine::SamplingParams;
 use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
-use starling_engine::StopParams;
 use starling_engine::embedded::EmbeddedModel;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
 
 /// One answer of the reference.
 #[derive(Debug, Deserialize)]

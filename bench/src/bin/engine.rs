@@ -21,15 +21,15 @@ use starling_bench::median;
 use starling_bench::model_path;
 use starling_engine::Engine;
 use starling_engine::EngineKind;
-use starling_engine::Guide;
 use starling_engine::KernelChoice;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
-use starling_engine::SamplingParams;
 use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
-use starling_engine::StopParams;
 use starling_engine::embedded::EmbeddedModel;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
+use starling_protocol::structured_output::Guide;
 
 const SEED: u64 = 20;
 /// Prompt and answer of each sequence when decoding is measured.

@@ -4,8 +4,8 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a benchmark prints its figures")]
 
-use starling_actors::route::policy::PolicyName;
 use starling_bench::selection::measure;
+use starling_router::policy::PolicyName;
 
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();

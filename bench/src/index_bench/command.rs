@@ -5,9 +5,9 @@
 use std::fs::File;
 use std::io::BufReader;
 
+use super::drive;
 use super::drive::Subject;
 use super::drive::quantile;
-use super::drive;
 use super::log::Log;
 
 /// What to replay and how.

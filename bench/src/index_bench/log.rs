@@ -3,9 +3,9 @@
 //! A block is a number here; equal numbers are equal blocks after equal prefixes. Each index makes its own hashes of
 //! them. Called by the recorder and by both replay programs, so this file uses the standard library alone.
 
+use std::io;
 use std::io::Read;
 use std::io::Write;
-use std::io;
 use std::ops::Range;
 
 /// First bytes of a log file.

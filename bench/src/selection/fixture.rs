@@ -3,17 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_actors::route::desk::Ask;
-use starling_actors::route::desk::Decision;
-use starling_actors::route::desk::Desk;
-use starling_actors::route::fleet::Heard;
-use starling_actors::route::fleet::Places;
-use starling_actors::route::fleet::Slot;
-use starling_actors::route::fleet::Standing;
-use starling_actors::route::policy::PolicyConfig;
-use starling_actors::route::policy::PolicyName;
-use starling_actors::route::queue::rooms::Rooms;
-use starling_actors::route::rates::Rates;
 use starling_ids::BlockHash;
 use starling_ids::Incarnation;
 use starling_ids::NodeId;
@@ -24,6 +13,17 @@ use starling_kv::hash::HashSeed;
 use starling_kv::hash::block_hashes;
 use starling_kv::index::IndexLimits;
 use starling_kv::index::PrefixIndex;
+use starling_protocol::load::Rates;
+use starling_router::desk::Ask;
+use starling_router::desk::Decision;
+use starling_router::desk::Desk;
+use starling_router::fleet::Heard;
+use starling_router::fleet::Places;
+use starling_router::fleet::Slot;
+use starling_router::fleet::Standing;
+use starling_router::policy::PolicyConfig;
+use starling_router::policy::PolicyName;
+use starling_router::queue::rooms::Rooms;
 
 pub(super) const BLOCK: u32 = 16;
 pub(super) const LIFE: Incarnation = Incarnation(1);

@@ -7,15 +7,6 @@
 use std::time::Duration;
 use std::time::Instant;
 
-use starling_actors::route::desk::Ask;
-use starling_actors::route::desk::Decision;
-use starling_actors::route::policy::PolicyName;
-use starling_actors::route::queue::Claim;
-use starling_actors::route::queue::Queue;
-use starling_actors::route::queue::QueueConfig;
-use starling_actors::route::queue::turns::Caches;
-use starling_actors::route::queue::turns::Waits;
-use starling_actors::route::queue::turns::hand_out;
 use starling_ids::BlockHash;
 use starling_ids::WorkerId;
 use starling_kv::events::KvEvent;
@@ -24,6 +15,15 @@ use starling_kv::hash::block_hashes;
 use starling_kv::index::Holder;
 use starling_kv::index::Overlap;
 use starling_kv::index::PrefixIndex;
+use starling_router::desk::Ask;
+use starling_router::desk::Decision;
+use starling_router::policy::PolicyName;
+use starling_router::queue::Claim;
+use starling_router::queue::Queue;
+use starling_router::queue::QueueConfig;
+use starling_router::queue::turns::Caches;
+use starling_router::queue::turns::Waits;
+use starling_router::queue::turns::hand_out;
 
 use super::fixture::BLOCK;
 use super::fixture::LIFE;

@@ -18,10 +18,10 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use serde::Serialize;
-use starling_actors::route::policy::PolicyConfig;
-use starling_actors::route::policy::PolicyName;
-use starling_actors::route::policy::Question;
-use starling_actors::route::policy::Scratch;
+use starling_router::policy::PolicyConfig;
+use starling_router::policy::PolicyName;
+use starling_router::policy::Question;
+use starling_router::policy::Scratch;
 
 use fixture::Holders;
 use fixture::Shard;

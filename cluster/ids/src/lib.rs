@@ -4,19 +4,18 @@
 //! part of the system can name any other part without importing it.
 #![forbid(unsafe_code)]
 
+pub mod baggage;
 mod block;
 mod endpoint;
-mod metric;
 mod model;
 mod node;
 mod request;
+pub mod suggest;
 mod text;
 
 pub use block::BlockHash;
 pub use block::TokenId;
 pub use endpoint::EndpointName;
-pub use metric::Metric;
-pub use metric::MetricKind;
 pub use model::ModelId;
 pub use node::Incarnation;
 pub use node::NodeId;

@@ -12,10 +12,10 @@ use futures::future::BoxFuture;
 use super::BlobDigest;
 use super::SERVED_MAX;
 use super::Shelf;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::stream::Incoming;
-use crate::stream::StreamHandler;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
+use crate::transport::stream::Incoming;
+use crate::transport::stream::StreamHandler;
 
 /// Where blobs are asked for.
 pub(crate) const BLOB_ENDPOINT: &str = "starling/blobs/get";

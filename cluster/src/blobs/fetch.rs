@@ -14,9 +14,9 @@ use futures::stream::FuturesUnordered;
 use rand::seq::SliceRandom;
 use starling_ids::EndpointName;
 use starling_ids::Incarnation;
-use starling_ids::Metric;
 use starling_ids::NodeId;
 use starling_ids::RequestId;
+use starling_metrics::Metric;
 use tokio::time::Instant;
 
 use super::BLOB_ENDPOINT;
@@ -28,10 +28,10 @@ use super::lock;
 use crate::discovery::NodeState;
 use crate::discovery::NodeView;
 use crate::discovery::Snapshot;
-use crate::stream::Context;
-use crate::stream::FaultKind;
-use crate::stream::Opened;
-use crate::stream::StreamError;
+use crate::transport::stream::Context;
+use crate::transport::stream::FaultKind;
+use crate::transport::stream::Opened;
+use crate::transport::stream::StreamError;
 
 /// Longest fetch from one node.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(15);

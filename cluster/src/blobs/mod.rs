@@ -26,7 +26,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_ids::Metric;
+use starling_metrics::Metric;
 use thiserror::Error;
 use tokio::sync::OnceCell;
 use tokio::sync::Semaphore;

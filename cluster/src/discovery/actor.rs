@@ -30,16 +30,16 @@ use super::asks;
 use super::down::DownBook;
 use super::exchange::Ask;
 use super::exchange::Told;
+use crate::control::Caller;
+use crate::control::Ops;
 use crate::membership::MembershipHandle;
 use crate::membership::MembershipView;
 use crate::membership::Rumour;
-use crate::session::Caller;
-use crate::session::Ops;
-use crate::supervise::ChildSpec;
-use crate::supervise::Handle;
-use crate::supervise::Restart;
-use crate::supervise::TaskOwner;
-use crate::supervise::child;
+use crate::supervision::ChildSpec;
+use crate::supervision::Handle;
+use crate::supervision::Restart;
+use crate::supervision::TaskOwner;
+use crate::supervision::child;
 
 /// The operation through which directories talk to one another.
 pub const OP_DIRECTORY: &str = "directory/ask";

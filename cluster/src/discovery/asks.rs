@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::ActorRef;
-use starling_ids::Metric;
 use starling_ids::NodeId;
+use starling_metrics::Metric;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio::time::sleep_until;
@@ -21,10 +21,10 @@ use super::actor::DirectoryMsg;
 use super::actor::OP_DIRECTORY;
 use super::exchange::Ask;
 use super::exchange::Told;
-use crate::session::Caller;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::supervise::Handle;
+use crate::control::Caller;
+use crate::supervision::Handle;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// Longest wait for an answer.
 const WAIT: Duration = Duration::from_secs(2);

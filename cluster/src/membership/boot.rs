@@ -2,10 +2,10 @@
 //!
 //! Called at start, before anything is sent. Bounds: one file of a few bytes, replaced as a whole.
 
-use std::fs::File;
 use std::fs;
-use std::io::Write;
+use std::fs::File;
 use std::io;
+use std::io::Write;
 use std::path::Path;
 use std::path::PathBuf;
 

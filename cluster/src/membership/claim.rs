@@ -17,11 +17,11 @@ use tokio::time::Instant;
 use tokio::time::timeout_at;
 
 use super::Identity;
-use super::boot::BootError;
 use super::boot;
+use super::boot::BootError;
+use super::message;
 use super::message::Opened;
 use super::message::Word;
-use super::message;
 use super::socket::SealedSocket;
 use crate::security::Keys;
 

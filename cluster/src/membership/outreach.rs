@@ -16,9 +16,9 @@ use super::driver::Look;
 use super::driver::Peer;
 use super::thread::Command;
 use super::visits::Visit;
-use crate::session::Caller;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
+use crate::control::Caller;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// The operation that answers one question of an exchange of states.
 pub const OP_EXCHANGE: &str = "membership/exchange";

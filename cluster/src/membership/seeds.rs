@@ -7,8 +7,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::Read;
 use std::io;
+use std::io::Read;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use starling_ids::Metric;
+use starling_metrics::Metric;
 use thiserror::Error;
 
 /// Longest wait for the resolver.

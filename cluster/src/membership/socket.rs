@@ -12,8 +12,8 @@ use std::time::Duration;
 use std::time::Instant;
 
 use starling_ids::Incarnation;
-use starling_ids::Metric;
 use starling_ids::NodeId;
+use starling_metrics::Metric;
 use tokio::net::UdpSocket;
 use tokio::sync::watch;
 

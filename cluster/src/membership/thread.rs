@@ -15,8 +15,8 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use starling_ids::Incarnation;
-use starling_ids::Metric;
 use starling_ids::NodeId;
+use starling_metrics::Metric;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;

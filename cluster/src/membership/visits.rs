@@ -29,13 +29,13 @@ use super::driver::Proof;
 use super::driver::VERIFY_MAX;
 use super::outreach::addressed;
 use super::outreach::for_address;
+use crate::control::Caller;
+use crate::control::Ops;
 use crate::security::Alpn;
 use crate::security::Tls;
 use crate::security::TlsError;
-use crate::session::Caller;
-use crate::session::Ops;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// The operation by which a node shows that it is there.
 pub(super) const OP_HERE: &str = "membership/here";

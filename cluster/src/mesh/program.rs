@@ -13,7 +13,7 @@ use super::Mesh;
 use crate::discovery::NodeRecord;
 use crate::discovery::Snapshot;
 use crate::program::Programs;
-use crate::stream::StreamError;
+use crate::transport::stream::StreamError;
 
 /// A handle that keeps no node alive; for handlers that the node itself holds.
 #[derive(Clone)]

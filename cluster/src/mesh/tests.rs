@@ -11,11 +11,11 @@ use crate::config::Timings;
 use crate::discovery::Instance;
 use crate::discovery::InstanceKind;
 use crate::discovery::Lifecycle;
-use crate::link::ControlClient;
 use crate::security::ClusterKey;
-use crate::stream::FaultKind;
-use crate::stream::Incoming;
-use crate::stream::StreamHandler;
+use crate::transport::link::ControlClient;
+use crate::transport::stream::FaultKind;
+use crate::transport::stream::Incoming;
+use crate::transport::stream::StreamHandler;
 
 struct Echo;
 

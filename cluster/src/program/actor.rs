@@ -26,9 +26,9 @@ use super::monitor::StopReason;
 use super::owners::Myself;
 use super::owners::as_actor;
 use crate::mesh::Mesh;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::supervise::Handle;
+use crate::supervision::Handle;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// Requests that may wait for one actor.
 const WAITING_MAX: usize = 1_024;

@@ -10,7 +10,7 @@ use starling_ids::NodeId;
 use starling_ids::RequestId;
 use tokio::time::Instant;
 
-use crate::stream::Context;
+use crate::transport::stream::Context;
 
 tokio::task_local! {
     static CURRENT: Arc<CallInfo>;

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_ids::AttemptId;
 use starling_ids::EndpointName;
-use starling_ids::Metric;
+use starling_metrics::Metric;
 use tokio::time::Instant;
 
 use super::answers::Answers;
@@ -27,9 +27,9 @@ use super::error::DirectoryFault;
 use super::error::RequestFault;
 use super::halves::Receiver;
 use super::halves::Sender;
+use super::instances;
 use super::instances::InstanceId;
 use super::instances::InstanceView;
-use super::instances;
 use super::pick::Candidate;
 use super::pick::Picker;
 use super::pick::callable;
@@ -37,9 +37,9 @@ use super::tries::InFlight;
 use super::tries::Shared;
 use crate::discovery::Snapshot;
 use crate::mesh::Mesh;
-use crate::stream::Advice;
-use crate::stream::Context;
-use crate::stream::Opened;
+use crate::transport::stream::Advice;
+use crate::transport::stream::Context;
+use crate::transport::stream::Opened;
 
 /// Time allowed for a call, unless set otherwise.
 const DEADLINE: Duration = Duration::from_secs(30);

@@ -7,8 +7,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::error::RequestFault;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// Encodes a value of this process; one that serde cannot express is a fault of the program.
 pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, RequestFault> {

@@ -8,8 +8,8 @@ use std::pin::Pin;
 use futures::Stream;
 use tokio::sync::mpsc;
 
-use crate::stream::Fault;
-use crate::stream::FaultKind;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// Where the block of [`emit`] sends its values.
 #[derive(Debug, Clone)]

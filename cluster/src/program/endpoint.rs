@@ -11,8 +11,8 @@ use starling_ids::EndpointName;
 use starling_ids::NameError;
 
 use super::client::Client;
-use super::instances::InstanceView;
 use super::instances;
+use super::instances::InstanceView;
 use super::tries::Shared;
 use super::watch::InstanceWatch;
 use crate::mesh::Mesh;

@@ -8,10 +8,10 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use crate::stream::Advice;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::stream::StreamError;
+use crate::transport::stream::Advice;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
+use crate::transport::stream::StreamError;
 
 /// While gossip brings news of an instance.
 const NEWS_WAIT_MS: u64 = 200;

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::Notify;
 
-use crate::stream::Fault;
-use crate::stream::FaultKind;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// When a refused asker may try again.
 const RETRY_AFTER_MS: u64 = 100;

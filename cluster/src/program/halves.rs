@@ -12,9 +12,9 @@ use tokio::sync::oneshot;
 use super::codec::decode;
 use super::codec::encode;
 use super::error::CallError;
-use crate::stream::Fault;
-use crate::stream::StreamRx;
-use crate::stream::StreamTx;
+use crate::transport::stream::Fault;
+use crate::transport::stream::StreamRx;
+use crate::transport::stream::StreamTx;
 
 /// Sends values of one type.
 #[derive(Debug)]

@@ -15,8 +15,8 @@ use futures::future::BoxFuture;
 use metrics::Gauge;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_ids::Metric;
 use starling_ids::NodeId;
+use starling_metrics::Metric;
 use tokio::time::Instant;
 use tokio::time::timeout_at;
 
@@ -26,12 +26,12 @@ use super::codec::encode_reply;
 use super::gate::Gate;
 use super::gate::Pass;
 use super::opening::Opening;
-use crate::stream::Acceptor;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::stream::Incoming;
-use crate::stream::StreamHandler;
-use crate::stream::StreamTx;
+use crate::transport::stream::Acceptor;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
+use crate::transport::stream::Incoming;
+use crate::transport::stream::StreamHandler;
+use crate::transport::stream::StreamTx;
 
 /// A handler that takes longer is accepted without an answer yet.
 const ANSWER_IN_ACCEPT: Duration = Duration::from_secs(1);
@@ -216,7 +216,7 @@ async fn forward<Resp: Serialize>(mut answers: impl Stream<Item = Result<Resp, F
             Ok(frame) => match tx.send(frame).await {
                 Ok(()) => {}
                 // The other side has left, or the time is over: it knows.
-                Err(error @ crate::stream::StreamError::TooLarge { .. }) => {
+                Err(error @ crate::transport::stream::StreamError::TooLarge { .. }) => {
                     return tx.fail(Fault::new(FaultKind::Internal, error.to_string()));
                 }
                 Err(_) => return,

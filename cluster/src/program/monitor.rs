@@ -31,14 +31,14 @@ use super::codec::encode_reply;
 use crate::discovery::Snapshot;
 use crate::mesh::Mesh;
 use crate::mesh::WeakMesh;
-use crate::stream::Context;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::stream::Incoming;
-use crate::stream::StreamError;
-use crate::stream::StreamHandler;
-use crate::stream::StreamRx;
-use crate::stream::StreamTx;
+use crate::transport::stream::Context;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
+use crate::transport::stream::Incoming;
+use crate::transport::stream::StreamError;
+use crate::transport::stream::StreamHandler;
+use crate::transport::stream::StreamRx;
+use crate::transport::stream::StreamTx;
 
 /// Where a node tells about its actors.
 const MONITOR_ENDPOINT: &str = "starling/programs/monitor";

@@ -16,10 +16,10 @@ use tokio::sync::oneshot;
 
 use super::halves::Receiver;
 use super::halves::Sender;
-use crate::stream::Acceptor;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::stream::StreamTx;
+use crate::transport::stream::Acceptor;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
+use crate::transport::stream::StreamTx;
 
 /// A call that wants in. Returning a fault instead of accepting refuses it with that fault.
 #[derive(Debug)]

@@ -23,9 +23,9 @@ use super::monitor::life_over;
 use crate::discovery::Snapshot;
 use crate::mesh::Mesh;
 use crate::mesh::WeakMesh;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::supervise::FailureSignal;
+use crate::supervision::FailureSignal;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 tokio::task_local! {
     static MYSELF: Arc<Myself>;

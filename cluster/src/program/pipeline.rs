@@ -17,7 +17,7 @@ use super::RequestFault;
 use super::answers::Answers;
 use super::client::Client;
 use super::error::CallError;
-use crate::stream::Fault;
+use crate::transport::stream::Fault;
 
 /// Turns a request into answers.
 pub trait Service: Send + Sync + 'static {
@@ -34,7 +34,7 @@ pub trait Service: Send + Sync + 'static {
 /// ```
 /// use futures::StreamExt;
 /// use starling_cluster::program::{Answers, Below, CallError, Operator};
-/// use starling_cluster::stream::{Fault, FaultKind};
+/// use crate::transport::stream::{Fault, FaultKind};
 ///
 /// /// Trims the request, refuses an empty one, answers "ping" itself, and ends each answer with a full stop.
 /// struct Polite;

@@ -34,16 +34,16 @@ use crate::discovery::InstanceKind;
 use crate::discovery::Lifecycle;
 use crate::mesh::Mesh;
 use crate::mesh::WeakMesh;
-use crate::near;
-use crate::stream::Endpoints;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::supervise::Handle;
-use crate::supervise::Policy;
-use crate::supervise::Restart;
-use crate::supervise::SuperviseError;
-use crate::supervise::SupervisorHandle;
-use crate::supervise::child;
+use crate::supervision::Handle;
+use crate::supervision::Policy;
+use crate::supervision::Restart;
+use crate::supervision::SuperviseError;
+use crate::supervision::SupervisorHandle;
+use crate::supervision::child;
+use crate::transport::stream::Endpoints;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
+use starling_ids::suggest;
 
 pub(super) type Factory = dyn Fn(Mesh, SpawnRequest) -> BoxFuture<'static, Result<(), Fault>> + Send + Sync;
 
@@ -137,7 +137,7 @@ impl Programs {
     pub(super) fn factory(&self, name: &str) -> Result<Arc<Factory>, Fault> {
         let factories = self.factories.read().unwrap_or_else(PoisonError::into_inner);
         factories.get(name).cloned().ok_or_else(|| {
-            let hint = near::hint(name, factories.keys().map(String::as_str), "; it has registered none");
+            let hint = suggest::hint(name, factories.keys().map(String::as_str), "; it has registered none");
             Fault::new(FaultKind::NotFound, format!("no factory {name:?} on this node{hint}"))
         })
     }

@@ -30,9 +30,9 @@ use super::told::Outbox;
 use super::told::TellError;
 use super::tries::Shared;
 use crate::mesh::Mesh;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::supervise::Restart;
+use crate::supervision::Restart;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// With whom an actor that was started from elsewhere ends.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

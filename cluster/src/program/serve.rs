@@ -18,8 +18,8 @@ use super::endpoint::Endpoint;
 use super::gate::Gate;
 use super::halves::Receiver;
 use super::halves::Sender;
-use super::handlers::Run;
 use super::handlers;
+use super::handlers::Run;
 use super::instances::InstanceId;
 use super::opening::Opening;
 use super::pipeline::Service;
@@ -28,10 +28,10 @@ use crate::discovery::InstanceKind;
 use crate::discovery::Lifecycle;
 use crate::discovery::PublishError;
 use crate::mesh::Mesh;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::supervise::Handle;
-use crate::supervise::Unavailable;
+use crate::supervision::Handle;
+use crate::supervision::Unavailable;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// Why an endpoint is not served.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

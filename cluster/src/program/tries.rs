@@ -15,14 +15,14 @@ use starling_ids::EndpointName;
 use super::budget::RetryBudget;
 use super::endpoint::RESERVED;
 use super::error::DirectoryFault;
+use super::instances;
 use super::instances::InstanceId;
 use super::instances::InstanceView;
-use super::instances;
 use super::pick::Candidate;
 use super::pick::Picker;
 use super::pick::callable;
 use crate::discovery::Snapshot;
-use crate::near;
+use starling_ids::suggest;
 
 /// Open requests by instance.
 #[derive(Debug, Default)]
@@ -132,5 +132,5 @@ fn unknown(snapshot: &Snapshot, endpoint: &EndpointName) -> DirectoryFault {
     } else {
         "; no program of this cluster serves anything yet (`Client::wait_for` waits for an instance)"
     };
-    DirectoryFault::Unknown { endpoint: endpoint.clone(), hint: near::hint(endpoint.as_str(), names, none) }
+    DirectoryFault::Unknown { endpoint: endpoint.clone(), hint: suggest::hint(endpoint.as_str(), names, none) }
 }

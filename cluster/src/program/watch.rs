@@ -14,9 +14,9 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::watch;
 
+use super::instances;
 use super::instances::InstanceEvent;
 use super::instances::InstanceView;
-use super::instances;
 use crate::discovery::Snapshot;
 use crate::mesh::Mesh;
 

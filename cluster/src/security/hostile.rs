@@ -147,7 +147,7 @@ impl Scene {
 fn fuzz_gossip_datagrams_are_dropped_or_taken_once_and_never_a_panic() {
     let seconds = std::env::var_os("STARLING_FUZZ_SECONDS").and_then(|text| text.to_str()?.parse::<u64>().ok());
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(1));
-    let seed = crate::wire::fuzz::initial_seed();
+    let seed = crate::transport::wire::fuzz::initial_seed();
     let (mut rng, corpus) = (StdRng::seed_from_u64(seed), corpus(seed));
     let (mut scene, mut rounds) = (Scene::new(seed), 0_u64);
     while Instant::now() < end {

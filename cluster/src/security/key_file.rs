@@ -3,12 +3,12 @@
 //! Called at start, by `starling keys`, and when a ring changes. Never overwrites a file with an older ring, and a
 //! file of this name never holds half a ring. Bounds: [`FILE_MAX`] bytes are read.
 
+use std::fs;
 use std::fs::File;
 use std::fs::OpenOptions;
-use std::fs;
+use std::io;
 use std::io::Read;
 use std::io::Write;
-use std::io;
 use std::path::Path;
 use std::path::PathBuf;
 

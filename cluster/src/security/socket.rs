@@ -3,8 +3,8 @@
 //! The TLS library asks for 4 KiB at a time; without this each of them would be a call into the kernel. Writes pass
 //! through. Bounds: one read buffer of [`PORTION`] for each connection, of which only what arrives becomes resident.
 
-use std::io::IoSlice;
 use std::io;
+use std::io::IoSlice;
 use std::pin::Pin;
 use std::task::Context;
 use std::task::Poll;

@@ -54,7 +54,7 @@ use super::certificates::local_name;
 use super::reach::reach;
 use super::trust::Leaves;
 use super::trust::Trust;
-use crate::wire::limits;
+use crate::transport::wire::limits;
 
 /// An encrypted connection between two processes of the cluster.
 pub type Connection = TlsStream<Socket>;

@@ -5,9 +5,9 @@
 //! schema; the worker's library does.
 
 use serde_json::Value;
-use starling_actors::engine::Guide;
-use starling_actors::generate::GUIDE;
-use starling_actors::generate::GenerateError;
+use starling_protocol::generate::GUIDE;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::structured_output::Guide;
 
 use crate::openai::fields::Fields;
 use crate::openai::fields::wrong;

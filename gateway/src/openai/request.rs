@@ -1,9 +1,9 @@
 //! The two completion requests, read into types. Every field is used, or refused by its name.
 
 use serde_json::Value;
-use starling_actors::engine::Drawing;
-use starling_actors::engine::Guide;
 use starling_ids::TokenId;
+use starling_protocol::structured_output::Guide;
+use starling_protocol::tokenizer::Drawing;
 
 use crate::RequestLimits;
 use crate::caller::PRIORITY_MAX;
@@ -12,15 +12,15 @@ use crate::openai::fields::Fields;
 use crate::openai::fields::integer_of;
 use crate::openai::fields::number_of;
 use crate::openai::fields::wrong;
-use crate::openai::guide::Asked;
 use crate::openai::guide;
-use crate::openai::messages::short_string;
+use crate::openai::guide::Asked;
 use crate::openai::messages;
+use crate::openai::messages::short_string;
 use crate::openai::parse::JsonNode;
 use crate::openai::parse::ValueBudget;
 use crate::openai::parse::heap_bytes;
-use crate::openai::tools::Tools;
 use crate::openai::tools;
+use crate::openai::tools::Tools;
 use crate::openai::validate::CHOICES_MAX;
 use crate::openai::validate::LOGIT_BIAS_MAX;
 use crate::openai::validate::STOP_BYTES_MAX;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use bytes::BytesMut;
-use starling_actors::engine::SampledToken;
-use starling_actors::engine::TokenLogprob;
 use starling_ids::RequestId;
 use starling_ids::TokenId;
+use starling_protocol::sampling::SampledToken;
+use starling_protocol::sampling::TokenLogprob;
 
 use crate::openai::json;
 use crate::text::Answer;

@@ -1,12 +1,12 @@
 //! What a request may say, what a field's fault is called, and the limits, once.
 
-use starling_actors::engine::ModelCard;
-use starling_actors::engine::ModelVersion;
-use starling_actors::engine::SamplingParams;
-use starling_actors::engine::StopParams;
-use starling_actors::generate::GenerateError;
-use starling_actors::generate::GenerateSpec;
 use starling_ids::TokenId;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::model::ModelCard;
+use starling_protocol::model::ModelVersion;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
 use thiserror::Error;
 
 use crate::openai::request::Params;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
 
-use starling_actors::engine::ModelCard;
+use starling_protocol::model::ModelCard;
 use tokio::sync::OnceCell;
 
 use crate::backend::Backend;

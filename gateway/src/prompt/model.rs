@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::OnceLock;
 
-use starling_actors::engine::Drawing;
-use starling_actors::engine::TokenizerBundle;
 use starling_ids::TokenId;
+use starling_protocol::tokenizer::Drawing;
+use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizers::Tokenizer;
 
 use crate::prompt::ChatPrompt;

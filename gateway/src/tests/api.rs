@@ -5,10 +5,10 @@ use hyper::Request;
 use hyper::header::RETRY_AFTER;
 use serde_json::Value;
 use serde_json::json;
-use starling_actors::engine::FinishReason;
-use starling_actors::generate::GenerateError;
-use starling_actors::generate::GenerateFrame;
 use starling_ids::ModelId;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::sampling::FinishReason;
 
 use super::client::Local;
 use crate::ApiKey;

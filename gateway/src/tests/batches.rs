@@ -4,8 +4,8 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 
 use serde_json::json;
-use starling_actors::engine::FinishReason;
-use starling_actors::generate::GenerateError;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::sampling::FinishReason;
 
 use super::client::Local;
 use crate::fixtures::cluster::Accept;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 use serde_json::json;
-use starling_actors::engine::FinishReason;
+use starling_protocol::sampling::FinishReason;
 use tokio::net::TcpStream;
 
 use super::client::Local;

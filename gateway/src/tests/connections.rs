@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use starling_actors::engine::FinishReason;
+use starling_protocol::sampling::FinishReason;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -1,7 +1,7 @@
 //! Going away in order: LIF-02.
 
 use serde_json::json;
-use starling_actors::engine::FinishReason;
+use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 
 use super::client::Remote;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::stream;
 use hyper::Request;
 use serde_json::json;
-use starling_actors::engine::FinishReason;
+use starling_protocol::sampling::FinishReason;
 
 use super::client::Local;
 use super::client::Remote;

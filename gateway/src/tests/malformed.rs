@@ -1,7 +1,7 @@
 //! Forty wrong requests: each 4xx, in the envelope, with the field's name; and the gateway serves on.
 
 use serde_json::json;
-use starling_actors::engine::FinishReason;
+use starling_protocol::sampling::FinishReason;
 
 use super::client::Local;
 use super::client::chat_body;

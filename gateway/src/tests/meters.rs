@@ -16,8 +16,8 @@ use metrics::Recorder;
 use metrics::SharedString;
 use metrics::Unit;
 use serde_json::json;
-use starling_actors::engine::FinishReason;
-use starling_ids::Metric;
+use starling_metrics::Metric;
+use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 
 use super::client::Local;

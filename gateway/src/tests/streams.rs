@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use serde_json::json;
-use starling_actors::engine::FinishReason;
-use starling_actors::engine::SampledToken;
-use starling_actors::engine::TokenLogprob;
-use starling_actors::generate::GenerateFrame;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SampledToken;
+use starling_protocol::sampling::TokenLogprob;
 
 use super::client::Local;
 use super::client::Remote;

@@ -1,8 +1,8 @@
 //! The total timeout and the stream idle timeout.
 
 use serde_json::json;
-use starling_actors::engine::FinishReason;
-use starling_actors::generate::NO_DEADLINE;
+use starling_protocol::generate::NO_DEADLINE;
+use starling_protocol::sampling::FinishReason;
 
 use super::client::Local;
 use crate::GatewayConfig;

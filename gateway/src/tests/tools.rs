@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use serde_json::json;
-use starling_actors::engine::FinishReason;
-use starling_actors::engine::Guide;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::structured_output::Guide;
 
 use super::client::Local;
 use super::client::Reply;

@@ -1,9 +1,9 @@
 //! Several versions of one model behind the same name.
 
 use serde_json::json;
-use starling_actors::engine::FinishReason;
-use starling_actors::engine::ModelVersion;
-use starling_actors::generate::GenerateError;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::model::ModelVersion;
+use starling_protocol::sampling::FinishReason;
 
 use super::client::Local;
 use crate::fixtures::cluster::Accept;

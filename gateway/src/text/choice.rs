@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use starling_actors::engine::FinishReason;
-use starling_actors::engine::SampledToken;
 use starling_ids::TokenId;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SampledToken;
 
 use crate::text::Decoding;
 use crate::text::Detokenizer;

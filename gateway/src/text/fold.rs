@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use starling_actors::engine::FinishReason;
-use starling_actors::generate::GenerateFrame;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::sampling::FinishReason;
 use thiserror::Error;
 
 use crate::text::ChoiceText;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use cudarc::driver::CudaContext;
 use cudarc::driver::CudaFunction;
-use cudarc::driver::result::DriverError;
 use cudarc::driver::result;
+use cudarc::driver::result::DriverError;
 use cudarc::driver::sys;
 
 use crate::error::CudaError;

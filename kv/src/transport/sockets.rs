@@ -17,6 +17,7 @@ use std::time::Duration;
 use rustix::event::PollFlags;
 use rustix::io::Errno;
 use rustix::io::ioctl_fionbio;
+use rustix::net;
 use rustix::net::AddressFamily;
 use rustix::net::RecvAncillaryBuffer;
 use rustix::net::RecvFlags;
@@ -25,7 +26,6 @@ use rustix::net::SendFlags;
 use rustix::net::SocketFlags;
 use rustix::net::SocketType;
 use rustix::net::sockopt;
-use rustix::net;
 
 use super::descriptor::HostId;
 use super::error::TransferError;

@@ -17,8 +17,8 @@ use rustix::event::PollFlags;
 use rustix::event::Timespec;
 use rustix::event::eventfd;
 use rustix::event::poll;
-use rustix::io::Errno;
 use rustix::io;
+use rustix::io::Errno;
 
 use super::error::TransferError;
 

@@ -15,8 +15,8 @@ use serde::de::DeserializeOwned;
 use starling::control::InstanceRow;
 use starling::control::NodeRow;
 use starling::control::op;
-use starling_cluster::link::ControlClient;
 use starling_cluster::security::KeyRing;
+use starling_cluster::transport::link::ControlClient;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::task::JoinSet;
 

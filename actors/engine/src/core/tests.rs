@@ -8,11 +8,11 @@ use starling_kv::hash::HashSeed;
 
 use super::*;
 use crate::backend::BlockSlot;
-use crate::contract::EngineLimits;
-use crate::contract::FinishReason;
-use crate::contract::ModelCard;
-use crate::contract::SamplingParams;
-use crate::contract::StopParams;
+use starling_protocol::model::EngineLimits;
+use starling_protocol::model::ModelCard;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
 
 const VOCAB: usize = 64;
 /// After this token the logits are not numbers.

@@ -19,8 +19,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering;
 use std::sync::atomic::fence;
-use std::thread::JoinHandle;
 use std::thread;
+use std::thread::JoinHandle;
 
 use thiserror::Error;
 

@@ -26,9 +26,9 @@ use super::quant::TensorType;
 use super::repack::Source;
 use super::weights::Part;
 use super::weights::Tensors;
-use crate::bundle::Drawing;
-use crate::bundle::TokenizerBundle;
 use crate::loader::LoadError;
+use starling_protocol::tokenizer::Drawing;
+use starling_protocol::tokenizer::TokenizerBundle;
 
 /// One tensor of one file.
 struct Entry {

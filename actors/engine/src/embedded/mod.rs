@@ -46,15 +46,9 @@ use self::kv_store::BLOCK_TOKENS;
 use self::kv_store::KvShape;
 use self::tokenizer::GgufTokenizer;
 use self::weights::Tensors;
-use crate::bundle::TokenizerBundle;
-use crate::contract::Capabilities;
 use crate::contract::Engine;
-use crate::contract::EngineLimits;
-use crate::contract::ModelCard;
 use crate::contract::SubmitError;
 use crate::core::CoreEngine;
-use crate::guide::Guide;
-use crate::guide::Guides;
 use crate::hub;
 use crate::identity::Checkpoint;
 use crate::identity::KvIdentity;
@@ -62,6 +56,12 @@ use crate::loader::LoadError;
 use crate::loader::LoadedModel;
 use crate::loader::ModelOptions;
 use crate::loader::Progress;
+use crate::structured_output::Guides;
+use starling_protocol::model::Capabilities;
+use starling_protocol::model::EngineLimits;
+use starling_protocol::model::ModelCard;
+use starling_protocol::structured_output::Guide;
+use starling_protocol::tokenizer::TokenizerBundle;
 
 /// Fewer blocks hold no conversation.
 const KV_BLOCKS_MIN: usize = 16;

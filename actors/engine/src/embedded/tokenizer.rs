@@ -8,7 +8,7 @@ use serde_json::json;
 use starling_ids::TokenId;
 
 use super::gguf::Gguf;
-use crate::bundle::TokenizerBundle;
+use starling_protocol::tokenizer::TokenizerBundle;
 
 /// Token types of the format.
 const CONTROL: f64 = 3.0;

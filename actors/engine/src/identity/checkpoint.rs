@@ -3,10 +3,10 @@
 //! Files are hashed with XXH3-128. Digests are cached by path, inode, size, mtime and ctime, as in Git's index. The
 //! ctime catches tools that preserve the mtime, such as `cp -p` and `rsync -t`.
 
-use std::fs::File;
 use std::fs;
-use std::io::Read;
+use std::fs::File;
 use std::io;
+use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::path::PathBuf;
@@ -16,8 +16,8 @@ use std::time::UNIX_EPOCH;
 
 use twox_hash::XxHash3_128;
 
-use super::hash_fields;
 use crate::loader::LoadError;
+use starling_protocol::model::hash_fields;
 
 const WEIGHT_EXTENSIONS: [&str; 5] = ["safetensors", "gguf", "bin", "pt", "pth"];
 /// Files that determine how the weights are interpreted.

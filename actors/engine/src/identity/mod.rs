@@ -8,17 +8,13 @@ mod checkpoint;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
+use starling_protocol::model::hash_fields;
 use std::path::PathBuf;
 
-use serde::Deserialize;
-use serde::Serialize;
 use starling_ids::ModelId;
 use starling_kv::hash::HashSeed;
-use twox_hash::XxHash3_128;
 
 pub(crate) use self::checkpoint::Checkpoint;
-use crate::contract::ModelCard;
 
 /// Operator-provided inputs for identifying a model.
 #[derive(Debug, Clone, Default)]
@@ -51,55 +47,4 @@ impl KvIdentity<'_> {
         let Self { model, checkpoint, numerics, bundle_digest, revision } = *self;
         HashSeed(hash_fields([model.as_str(), checkpoint, numerics, bundle_digest, revision.unwrap_or_default()]))
     }
-}
-
-/// A 48-bit digest of a [`ModelCard`], displayed as 12 hex digits. Workers of the same version are interchangeable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct ModelVersion(pub u64);
-
-impl ModelVersion {
-    /// Computes the version of `card`.
-    #[must_use]
-    pub fn of(card: &ModelCard) -> Self {
-        // Exhaustive, so that a new field cannot be left out by accident.
-        let ModelCard {
-            id,
-            architecture,
-            checkpoint,
-            context_length,
-            vocab_size,
-            block_tokens,
-            bundle_digest,
-            eos_ids,
-            hash_seed,
-        } = card;
-        let numbers = [context_length, vocab_size, block_tokens].into_iter().chain(eos_ids);
-        let numbers: Vec<u8> = numbers.flat_map(|number| number.to_le_bytes()).collect();
-        let digest = hash_fields([
-            id.as_str().as_bytes(),
-            architecture.as_bytes(),
-            checkpoint.as_bytes(),
-            bundle_digest.as_bytes(),
-            &hash_seed.0.to_le_bytes(),
-            &numbers,
-        ]);
-        Self((digest >> 80) as u64)
-    }
-}
-
-impl fmt::Display for ModelVersion {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:012x}", self.0)
-    }
-}
-
-/// XXH3-128 over length-prefixed fields.
-fn hash_fields(fields: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u128 {
-    let mut bytes = Vec::with_capacity(256);
-    for field in fields {
-        bytes.extend_from_slice(&(field.as_ref().len() as u64).to_le_bytes());
-        bytes.extend_from_slice(field.as_ref());
-    }
-    XxHash3_128::oneshot(&bytes)
 }

@@ -1,6 +1,6 @@
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::fs;
+use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 use std::time::SystemTime;

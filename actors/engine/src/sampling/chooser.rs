@@ -6,10 +6,10 @@ use std::collections::HashMap;
 
 use starling_ids::TokenId;
 
-use crate::contract::SamplingParams;
 use crate::contract::SequenceRequest;
-use crate::guide::Course;
-use crate::guide::GuideError;
+use crate::structured_output::Course;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::structured_output::GuideError;
 
 /// The state of one sequence's choices.
 #[derive(Debug, Clone)]

@@ -9,7 +9,7 @@ use starling_ids::TokenId;
 
 use super::draw::uniform;
 use super::math;
-use crate::contract::SamplingParams;
+use starling_protocol::sampling::SamplingParams;
 
 /// Below this the choice is greedy: the division would only overflow.
 pub(super) const TEMPERATURE_MIN: f32 = 1e-5;

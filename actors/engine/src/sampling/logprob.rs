@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 use starling_ids::TokenId;
 
 use super::math;
-use crate::contract::TokenLogprob;
+use starling_protocol::sampling::TokenLogprob;
 
 /// ln p of `id`, and of the `count` likeliest tokens, best first, ties by lowest id. `max` is the highest logit.
 pub(super) fn of(logits: &[f32], max: f32, id: TokenId, count: u8) -> (f32, Vec<TokenLogprob>) {

@@ -18,8 +18,8 @@ use thiserror::Error;
 pub use chooser::Chooser;
 pub use draw::uniform;
 
-use crate::contract::SampledToken;
 use filter::Scratch;
+use starling_protocol::sampling::SampledToken;
 
 /// Logits that name no token: one is not a number or infinitely high, or all are infinitely low.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]

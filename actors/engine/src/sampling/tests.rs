@@ -6,10 +6,10 @@ use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 
 use super::*;
-use crate::contract::SamplingParams;
 use crate::contract::SequenceId;
 use crate::contract::SequenceRequest;
-use crate::contract::StopParams;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
 
 fn chooser_for(prompt: &[TokenId], sampling: SamplingParams, vocab: u32) -> Chooser {
     Chooser::new(&request(prompt, sampling), &[0], vocab)

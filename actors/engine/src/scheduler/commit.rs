@@ -11,8 +11,8 @@ use super::Plan;
 use super::PlanItem;
 use super::Scheduler;
 use super::Sequence;
-use crate::contract::FinishReason;
 use crate::contract::SequenceId;
+use starling_protocol::sampling::FinishReason;
 
 /// What became of an item's logits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
+use starling_kv::offload::Ticket;
+use starling_kv::offload::Worth;
 use starling_kv::pool::BlockSlot;
-use starling_kv::tier::Ticket;
-use starling_kv::tier::Worth;
 
 use super::Plan;
 use super::Scheduler;

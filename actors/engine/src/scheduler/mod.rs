@@ -24,8 +24,8 @@ use std::collections::HashMap;
 
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
+use starling_kv::offload::Ticket;
 use starling_kv::pool::BlockPool;
-use starling_kv::tier::Ticket;
 
 pub use commit::Advance;
 pub use commit::Outcome;
@@ -39,14 +39,14 @@ pub use plan::Plan;
 pub use plan::PlanItem;
 pub use sequence::Sequence;
 
-use crate::contract::Capabilities;
-use crate::contract::EngineLimits;
-use crate::contract::EngineLoad;
 use crate::contract::SequenceId;
 use crate::contract::SequenceRequest;
 use crate::contract::SubmitError;
 use fetch::Fetching;
 use sequence::Rank;
+use starling_protocol::load::EngineLoad;
+use starling_protocol::model::Capabilities;
+use starling_protocol::model::EngineLimits;
 
 /// Totals since start.
 #[derive(Debug, Clone, Copy, Default)]

@@ -9,7 +9,7 @@ use starling_kv::pool::BlockSlot;
 
 use crate::contract::SequenceId;
 use crate::contract::SequenceRequest;
-use crate::contract::StopParams;
+use starling_protocol::sampling::StopParams;
 
 /// Who goes first: priority, then arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 use starling_kv::hash::HashSeed;
+use starling_kv::offload::Worth;
 use starling_kv::pool::BlockSlot;
-use starling_kv::tier::Worth;
 
 use super::*;
-use crate::contract::EngineLimits;
-use crate::contract::FinishReason;
-use crate::contract::ModelCard;
-use crate::contract::SamplingParams;
-use crate::contract::StopParams;
+use starling_protocol::model::EngineLimits;
+use starling_protocol::model::ModelCard;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
 
 mod handover;
 

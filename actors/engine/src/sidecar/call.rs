@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_ids::Metric;
+use starling_metrics::Metric;
 use tokio::time::timeout;
 
 use super::dialect::Chunk;

@@ -32,7 +32,7 @@ impl CheckpointSource {
         Ok(Self { loaded: commit_or_digest(path, options, progress)?, path: path.to_owned(), options: options.clone() })
     }
 
-    /// Computes [`crate::ModelCard::checkpoint`] for an engine that reports `engine_path`. May block.
+    /// Computes [`starling_protocol::model::ModelCard::checkpoint`] for an engine that reports `engine_path`. May block.
     ///
     /// Fails if the files changed since [`Self::load`]. The engine could then hold either set of weights, and the
     /// worker's tokenizer and template may be stale.

@@ -10,15 +10,15 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::Metric;
-use starling_kv::adapt::Adapter;
-use starling_kv::adapt::Arrival;
-use starling_kv::adapt::BlockTokensDiffer;
-use starling_kv::adapt::Feed;
-use starling_kv::adapt::Step;
-use starling_kv::adapt::decode;
+use starling_kv::engine_events::Adapter;
+use starling_kv::engine_events::Arrival;
+use starling_kv::engine_events::BlockTokensDiffer;
+use starling_kv::engine_events::Feed;
+use starling_kv::engine_events::Step;
+use starling_kv::engine_events::decode;
 use starling_kv::events::KvEvent;
 use starling_kv::index::Tier;
+use starling_metrics::Metric;
 use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -30,10 +30,10 @@ use super::dialect::seed_of;
 use super::io::News;
 use super::io::Outlet;
 use super::io::Shared;
+use super::zmtp;
 use super::zmtp::Decoder;
 use super::zmtp::Item;
 use super::zmtp::Kind;
-use super::zmtp;
 
 /// Blocks of the server that are known at once.
 const BLOCKS_MAX: usize = 1 << 20;

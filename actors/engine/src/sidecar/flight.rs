@@ -9,12 +9,12 @@ use starling_ids::TokenId;
 
 use super::dialect::Chunk;
 use super::dialect::End;
-use crate::contract::FinishReason;
-use crate::contract::SampledToken;
 use crate::contract::SequenceDelta;
 use crate::contract::SequenceFault;
 use crate::contract::SequenceRequest;
 use crate::stall::StallTimer;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SampledToken;
 
 /// See the module.
 #[derive(Debug)]

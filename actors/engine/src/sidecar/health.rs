@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
-use starling_ids::Metric;
 use starling_ids::TokenId;
+use starling_metrics::Metric;
 use tokio::time::timeout;
 
 use super::Dialect;

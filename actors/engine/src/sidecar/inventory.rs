@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
 use starling_kv::index::Tier;
-use starling_kv::tier::TierInventory;
+use starling_kv::offload::TierInventory;
 
 type Parents = HashMap<BlockHash, Option<BlockHash>>;
 

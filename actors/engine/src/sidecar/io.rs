@@ -43,7 +43,7 @@ pub(super) struct Facts {
     pub(super) model: Option<String>,
     /// Longest prompt plus answer, tokens.
     pub(super) context: Option<u32>,
-    /// See [`crate::ModelCard::checkpoint`].
+    /// See [`starling_protocol::model::ModelCard::checkpoint`].
     pub(super) checkpoint: String,
 }
 

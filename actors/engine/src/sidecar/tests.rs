@@ -9,28 +9,28 @@ use std::time::Instant;
 
 use serde_json::json;
 use starling_ids::TokenId;
-use starling_kv::adapt::Adapter;
-use starling_kv::adapt::decode;
+use starling_kv::engine_events::Adapter;
+use starling_kv::engine_events::decode;
 use starling_kv::events::KvEvent;
 use starling_kv::hash::HashSeed;
 use starling_kv::hash::block_hashes;
 use starling_kv::index::Tier;
-use starling_kv::tier::TierInventory;
+use starling_kv::offload::TierInventory;
 
 use super::*;
-use crate::contract::FinishReason;
-use crate::contract::SamplingParams;
 use crate::contract::SequenceDelta;
 use crate::contract::SequenceFault;
 use crate::contract::SequenceId;
 use crate::contract::SequenceRequest;
-use crate::contract::StopParams;
 use crate::contract::SubmitError;
-use crate::guide::Guide;
 use crate::loader::Activations;
 use crate::loader::EngineKind;
 use crate::loader::KernelChoice;
 use crate::simulated::SimulatedModel;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
+use starling_protocol::structured_output::Guide;
 
 #[path = "../../../../tests/system/foreign.rs"]
 mod foreign;
@@ -479,7 +479,7 @@ fn recorded() -> Vec<Vec<u8>> {
     fn number(rest: &mut &[u8]) -> usize {
         u32::from_le_bytes(take(rest, 4).try_into().expect("four bytes")) as usize
     }
-    let mut rest = &include_bytes!("../../../../kv/src/adapt/vllm_kv_events.bin")[..];
+    let mut rest = &include_bytes!("../../../../kv/src/engine_events/vllm_kv_events.bin")[..];
     let mut payloads = Vec::new();
     while !rest.is_empty() {
         let mut payload = Vec::new();

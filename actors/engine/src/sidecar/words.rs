@@ -6,8 +6,8 @@
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-use crate::bundle::Drawing;
-use crate::bundle::TokenizerBundle;
+use starling_protocol::tokenizer::Drawing;
+use starling_protocol::tokenizer::TokenizerBundle;
 
 /// A text that every tokenizer cuts into several tokens; asked of the server to see that it has the same tokenizer.
 pub(super) const PROBE: &str = "The quick brown fox: 1234 + naïve café, déjà vu! fn main() {}\n\tüber";

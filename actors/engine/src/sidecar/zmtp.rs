@@ -3,7 +3,7 @@
 //! Called by `events`. A connection begins with a greeting and a READY command on both sides; then come messages of one or more
 //! frames. Format: ZeroMQ RFC 23. Never: keeps more than one message. Bounds: [`MESSAGE_MAX`] bytes, [`FRAMES_MAX`] frames.
 
-use starling_kv::adapt::PAYLOAD_MAX;
+use starling_kv::engine_events::PAYLOAD_MAX;
 
 /// Bytes of one message, all frames together.
 const MESSAGE_MAX: usize = PAYLOAD_MAX + 4_096;

@@ -7,7 +7,7 @@ use serde_json::Value;
 use serde_json::json;
 use starling_ids::TokenId;
 
-use crate::bundle::TokenizerBundle;
+use starling_protocol::tokenizer::TokenizerBundle;
 
 /// Begins a message.
 pub(super) const START: TokenId = 256;

@@ -24,13 +24,13 @@ use thiserror::Error;
 use crate::contract::Engine;
 use crate::contract::EngineError;
 use crate::contract::ExportedBlock;
-use crate::contract::FinishReason;
-use crate::contract::SampledToken;
 use crate::contract::SequenceDelta;
 use crate::contract::SequenceId;
 use crate::contract::SequenceRequest;
 use crate::contract::StepOutput;
 use crate::contract::SubmitError;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SampledToken;
 
 /// How many times as long a step may be made to take.
 pub const SLOW_MAX: f64 = 1_000.0;
@@ -269,11 +269,11 @@ mod tests {
     use starling_ids::ModelId;
 
     use super::*;
-    use crate::contract::SamplingParams;
-    use crate::contract::StopParams;
     use crate::loader::LoadedModel;
     use crate::loader::ModelOptions;
     use crate::simulated::SimulatedModel;
+    use starling_protocol::sampling::SamplingParams;
+    use starling_protocol::sampling::StopParams;
 
     fn faulty() -> (Faulty, FaultSwitch, SimulatedModel) {
         let served_name = Some(ModelId::new("faulty").expect("name"));

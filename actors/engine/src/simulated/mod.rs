@@ -27,19 +27,19 @@ pub use timing::Terms;
 pub use timing::Timing;
 pub use timing::TimingError;
 
-use crate::bundle::TokenizerBundle;
-use crate::contract::Capabilities;
 use crate::contract::Engine;
-use crate::contract::EngineLimits;
-use crate::contract::ModelCard;
 use crate::contract::SubmitError;
 use crate::core::CoreEngine;
-use crate::guide::Guide;
-use crate::guide::Guides;
 use crate::identity::KvIdentity;
 use crate::loader::LoadError;
 use crate::loader::LoadedModel;
 use crate::loader::ModelOptions;
+use crate::structured_output::Guides;
+use starling_protocol::model::Capabilities;
+use starling_protocol::model::EngineLimits;
+use starling_protocol::model::ModelCard;
+use starling_protocol::structured_output::Guide;
+use starling_protocol::tokenizer::TokenizerBundle;
 use text::Language;
 
 /// Tokens per block.

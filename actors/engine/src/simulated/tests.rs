@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokenizers::Tokenizer;
 
 use super::*;
-use crate::contract::FinishReason;
-use crate::contract::SamplingParams;
 use crate::contract::SequenceId;
 use crate::contract::SequenceRequest;
-use crate::contract::StopParams;
-use crate::contract::TokenLogprob;
 use crate::loader::EngineKind;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
+use starling_protocol::sampling::TokenLogprob;
 
 pub(crate) fn options() -> ModelOptions {
     ModelOptions {

@@ -1,9 +1,9 @@
-use starling_engine::EngineLoad;
 use starling_ids::NodeId;
 use starling_kv::events::KvEvent;
 use starling_kv::hash::BucketDigests;
 use starling_kv::index::Cache;
 use starling_kv::index::Tier;
+use starling_protocol::load::EngineLoad;
 
 use super::*;
 
@@ -115,7 +115,7 @@ fn a_worker_is_sound_when_it_just_appeared_and_unsound_when_it_broke_off() {
         rates: None,
         turn_age_ms: 0,
         admitted: 0,
-        link: crate::route::split::KvLink::default(),
+        link: starling_protocol::disagg::KvLink::default(),
         tiers: None,
     };
     knowledge.load(&worker(), token, report.clone()).expect("own token");

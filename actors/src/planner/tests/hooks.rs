@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 
-use crate::plan::Action;
-use crate::plan::Decision;
-use crate::plan::Fleet;
-use crate::plan::Observation;
-use crate::plan::Seen;
-use crate::plan::WorkerSeen;
 use crate::planner::hook::Hook;
 use crate::planner::hook::Order;
-use crate::route::split::Role;
+use crate::planner::policy::Action;
+use crate::planner::policy::Decision;
+use crate::planner::policy::Fleet;
+use crate::planner::policy::Observation;
+use crate::planner::policy::Seen;
+use crate::planner::policy::WorkerSeen;
+use starling_protocol::disagg::Role;
 
 /// A script in a folder.
 fn script(dir: &tempfile::TempDir, body: &str) -> PathBuf {

@@ -7,13 +7,6 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::generate::GenerateError;
-use crate::route::fleet::Slot;
-use crate::route::policy::Part;
-use crate::route::policy::PolicyConfig;
-use crate::route::policy::Question;
-use crate::route::policy::Scorer;
-use crate::route::split::Role;
 use crate::testing::LONG_STEP_TOKEN;
 use crate::testing::Rig;
 use crate::testing::TestModel;
@@ -24,6 +17,13 @@ use crate::testing::spec;
 use crate::testing::within;
 use crate::tree::NodeOptions;
 use crate::tree::WorkerRole;
+use starling_protocol::disagg::Role;
+use starling_protocol::generate::GenerateError;
+use starling_router::fleet::Slot;
+use starling_router::policy::Part;
+use starling_router::policy::PolicyConfig;
+use starling_router::policy::Question;
+use starling_router::policy::Scorer;
 
 /// Panics as many times as its counter says.
 #[derive(Debug)]

@@ -98,7 +98,7 @@ fn corpus() -> Vec<Vec<u8>> {
 fn fuzz_records_digests_and_questions_never_panic_nor_grow_without_bound() {
     let seconds = std::env::var_os("STARLING_FUZZ_SECONDS").and_then(|text| text.to_str()?.parse::<u64>().ok());
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(1));
-    let seed = crate::wire::fuzz::initial_seed();
+    let seed = crate::transport::wire::fuzz::initial_seed();
     let (mut rng, corpus, mut rounds) = (StdRng::seed_from_u64(seed), corpus(), 0_u64);
     let mut engine = engine();
     while Instant::now() < end {

@@ -13,9 +13,9 @@ use super::Effect;
 use super::Outranked;
 use crate::membership::Identity;
 use crate::membership::identity::NameKey;
+use crate::membership::message;
 use crate::membership::message::Word;
 use crate::membership::message::present;
-use crate::membership::message;
 
 /// This many rejoins within [`CLASH_WINDOW`] are no network trouble: somebody else holds the name.
 const CLASH_REJOINS: usize = 6;

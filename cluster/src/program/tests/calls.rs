@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use futures::StreamExt;
 
 use super::*;
-use crate::supervise::Handle;
-use crate::supervise::child;
+use crate::supervision::Handle;
+use crate::supervision::child;
 
 fn serve_echo(mesh: &Mesh) -> ServedEndpoint {
     let echo = endpoint::<String, String>(mesh, "echo").serve(|text: String| async move {

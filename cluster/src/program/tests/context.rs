@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use starling_ids::AttemptId;
 
 use super::*;
-use crate::stream::Context;
+use crate::transport::stream::Context;
 
 type Seen = Arc<Mutex<Vec<(String, Context, Duration)>>>;
 

@@ -17,10 +17,10 @@ use std::time::Duration;
 use super::*;
 use crate::mesh::Mesh;
 use crate::security::ClusterKey;
-use crate::stream::Advice;
-use crate::stream::Fault;
-use crate::stream::FaultKind;
-use crate::supervise::Restart;
+use crate::supervision::Restart;
+use crate::transport::stream::Advice;
+use crate::transport::stream::Fault;
+use crate::transport::stream::FaultKind;
 
 /// Longest wait for any state.
 const PATIENCE: Duration = Duration::from_secs(60);

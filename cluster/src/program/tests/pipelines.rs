@@ -172,6 +172,6 @@ async fn an_operator_streams_as_it_is_read_and_may_ask_below_again() {
     assert_eq!(tries.load(Ordering::SeqCst), 4);
     drop(answers);
     until("nobody is inside any more", || nodes.a().programs().gate_inside() == 0).await;
-    assert!(made_so_far.load(Ordering::SeqCst) <= 17 + crate::stream::STREAM_WINDOW_FRAMES + 2);
+    assert!(made_so_far.load(Ordering::SeqCst) <= 17 + crate::transport::stream::STREAM_WINDOW_FRAMES + 2);
     nodes.leave().await;
 }

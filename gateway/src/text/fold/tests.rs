@@ -1,14 +1,14 @@
 //! Chunk-invariance, and the faults of the TXT class that need no HTTP.
 
 use proptest::prelude::*;
-use starling_actors::engine::SampledToken;
 use starling_ids::TokenId;
+use starling_protocol::sampling::SampledToken;
 
 use super::*;
+use crate::fixtures;
 use crate::fixtures::byte;
 use crate::fixtures::frame;
 use crate::fixtures::token;
-use crate::fixtures;
 use crate::text::MessageRules;
 use crate::text::reasoning::ReasoningFormat;
 use crate::text::reasoning::ReasoningRules;

@@ -12,17 +12,17 @@ use std::time::Instant;
 use starling_ids::ModelId;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
-use starling_kv::tier::BlockFile;
-use starling_kv::tier::DiskOptions;
-use starling_kv::tier::TierOptions;
+use starling_kv::offload::BlockFile;
+use starling_kv::offload::DiskOptions;
+use starling_kv::offload::TierOptions;
 
 use super::super::*;
 use crate::backend::BlockSlot;
-use crate::contract::EngineLimits;
-use crate::contract::FinishReason;
-use crate::contract::ModelCard;
-use crate::contract::SamplingParams;
-use crate::contract::StopParams;
+use starling_protocol::model::EngineLimits;
+use starling_protocol::model::ModelCard;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
 
 const BLOCK: usize = 4;
 /// Bytes that the memory keeps for each token: the digest before it, the token, the digest after it, and a pattern.

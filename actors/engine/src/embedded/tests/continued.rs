@@ -5,13 +5,13 @@ use starling_ids::TokenId;
 use super::tiny::Store;
 use super::tiny::Tiny;
 use crate::contract::Engine;
-use crate::contract::FinishReason;
-use crate::contract::SamplingParams;
 use crate::contract::SequenceId;
 use crate::contract::SequenceRequest;
-use crate::contract::StopParams;
 use crate::loader::KernelChoice;
 use crate::loader::LoadedModel;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
 
 const PROMPT: [TokenId; 21] = [40, 81, 7, 200, 133, 12, 55, 90, 40, 41, 42, 43, 250, 251, 252, 5, 6, 7, 100, 101, 102];
 const TOKENS_MAX: u32 = 40;

@@ -10,11 +10,11 @@ use super::real_model::model;
 use super::real_model::request;
 use super::real_model::run;
 use crate::contract::Engine;
-use crate::contract::FinishReason;
-use crate::contract::SamplingParams;
 use crate::contract::SequenceRequest;
-use crate::guide::Guide;
 use crate::loader::LoadedModel;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::structured_output::Guide;
 
 const SEEDS: u64 = 20;
 
@@ -74,7 +74,7 @@ fn answers_to_a_schema_are_what_it_describes_for_every_seed() {
         check(&text);
         texts.insert(text);
         // Log-probabilities are those of the model, which would often have said something else.
-        let own = |token: &crate::SampledToken| token.top[0].id == token.id;
+        let own = |token: &starling_protocol::sampling::SampledToken| token.top[0].id == token.id;
         assert!(tokens.iter().any(|token| !own(token)) && tokens.iter().any(own));
     }
     assert!(texts.len() as u64 > SEEDS / 2, "seeds differ: {texts:?}");

@@ -19,18 +19,18 @@ use crate::backend::Backend;
 use crate::backend::Batch;
 use crate::backend::BatchItem;
 use crate::contract::Engine;
-use crate::contract::FinishReason;
-use crate::contract::SampledToken;
-use crate::contract::SamplingParams;
 use crate::contract::SequenceId;
 use crate::contract::SequenceRequest;
-use crate::contract::StopParams;
 use crate::hub::HubFolder;
 use crate::loader::Activations;
 use crate::loader::EngineKind;
 use crate::loader::KernelChoice;
 use crate::loader::LoadedModel;
 use crate::loader::ModelOptions;
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::SampledToken;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
 
 /// Where the default model is, as `make model` leaves it: the publisher's own weights.
 fn model_path() -> PathBuf {

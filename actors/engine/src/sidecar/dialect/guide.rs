@@ -9,7 +9,7 @@ use serde_json::Value;
 use serde_json::json;
 
 use super::Dialect;
-use crate::guide::Guide;
+use starling_protocol::structured_output::Guide;
 
 /// The field and its value; `None` when this server has none for such a guide.
 pub(super) fn field(dialect: Dialect, guide: &Guide) -> Option<(&'static str, Value)> {

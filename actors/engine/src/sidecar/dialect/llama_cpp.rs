@@ -20,10 +20,10 @@ use super::fault;
 use super::plain;
 use super::token;
 use super::tokens;
-use crate::contract::SampledToken;
 use crate::contract::SequenceRequest;
-use crate::contract::TokenLogprob;
 use crate::sidecar::words::Words;
+use starling_protocol::sampling::SampledToken;
+use starling_protocol::sampling::TokenLogprob;
 
 pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Call {
     let (sampling, stop) = (&request.sampling, &request.stop);

@@ -22,10 +22,10 @@ use starling_kv::hash::HashSeed;
 
 use super::Dialect;
 use super::words::Words;
-use crate::bundle::Drawing;
-use crate::contract::SampledToken;
 use crate::contract::SequenceFault;
 use crate::contract::SequenceRequest;
+use starling_protocol::sampling::SampledToken;
+use starling_protocol::tokenizer::Drawing;
 
 /// One HTTP call.
 #[derive(Debug, Clone, PartialEq)]

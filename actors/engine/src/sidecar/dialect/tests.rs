@@ -7,14 +7,14 @@ use serde_json::json;
 use starling_kv::hash::HashSeed;
 
 use super::*;
-use crate::contract::SamplingParams;
 use crate::contract::SequenceId;
-use crate::contract::StopParams;
-use crate::contract::TokenLogprob;
-use crate::guide::Guide;
 use crate::loader::LoadedModel;
 use crate::sidecar::tests::request;
 use crate::sidecar::tests::simulated;
+use starling_protocol::sampling::SamplingParams;
+use starling_protocol::sampling::StopParams;
+use starling_protocol::sampling::TokenLogprob;
+use starling_protocol::structured_output::Guide;
 
 const SEED: HashSeed = HashSeed(5);
 

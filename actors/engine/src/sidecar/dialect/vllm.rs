@@ -20,9 +20,9 @@ use super::salt;
 use super::token;
 use super::tokens;
 use super::tokens_min;
-use crate::contract::SampledToken;
 use crate::contract::SequenceRequest;
-use crate::contract::TokenLogprob;
+use starling_protocol::sampling::SampledToken;
+use starling_protocol::sampling::TokenLogprob;
 
 pub(super) fn write(request: &SequenceRequest, setting: &Setting<'_>) -> Call {
     let (sampling, stop) = (&request.sampling, &request.stop);

@@ -4,11 +4,11 @@
 
 use std::arch::x86_64::*;
 
+use super::super::generic;
 use super::super::generic::KEYS;
 use super::super::generic::Quantized;
 use super::super::generic::SCORE_STRIDE;
 use super::super::generic::Simd;
-use super::super::generic;
 use crate::embedded::quant::BLOCK;
 
 /// A block as integers up to `top`, its scale, and the integers' sum.

@@ -9,9 +9,9 @@ mod products;
 pub(super) use self::attention::Avx2;
 use super::ColumnsOut;
 use super::Kernels;
+use super::generic;
 use super::generic::Attend;
 use super::generic::AttendScratch;
-use super::generic;
 
 pub(super) fn kernels() -> Kernels {
     Kernels {

@@ -1,0 +1,57 @@
+//! Rejects regular expressions that are too expensive to parse, wherever they appear in a schema or grammar.
+//!
+//! llguidance's fuel limits apply only after parsing, and external engines may have no limits at all. Constructs are
+//! counted in the raw text, which overestimates but does not depend on an engine's regex syntax.
+
+use super::GuideError;
+
+/// Bounds recursion: deeply nested groups overflow llama.cpp's stack.
+const MAX_GROUPS: usize = 1_024;
+/// Each Unicode class expands to hundreds of ranges.
+const MAX_UNICODE_CLASSES: usize = 1_024;
+/// Case folding visits every code point of a class, which takes milliseconds for a large one.
+const MAX_CASE_INSENSITIVE_CLASSES: usize = 64;
+
+/// Checks a regex, or a schema or grammar that embeds some. `is_lark` also recognizes flags written as `/regex/i`.
+pub(super) fn check(text: &str, is_lark: bool) -> Result<(), GuideError> {
+    let limit = |needles: &[&str], max: usize, what: &str| {
+        let count: usize = needles.iter().map(|needle| text.matches(needle).count()).sum();
+        if count > max {
+            return Err(GuideError::Wrong(format!("{count} {what} exceed the limit of {max}; simplify the patterns")));
+        }
+        Ok(())
+    };
+    limit(&["("], MAX_GROUPS, "groups")?;
+    limit(&[r"\p", r"\P", r"\w", r"\W"], MAX_UNICODE_CLASSES, "Unicode classes")?;
+    if has_ignore_case_flag(text, "(?") || (is_lark && has_ignore_case_flag(text, "/")) {
+        limit(&[r"\p", r"\P", "["], MAX_CASE_INSENSITIVE_CLASSES, "case-insensitive character classes")?;
+    }
+    Ok(())
+}
+
+fn has_ignore_case_flag(text: &str, opener: &str) -> bool {
+    text.split(opener).skip(1).any(|rest| {
+        let flags = rest.split(|c: char| !c.is_ascii_alphabetic()).next().unwrap_or_default();
+        flags.contains('i') && flags.chars().all(|flag| "imsluxRU".contains(flag))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::structured_output::Guide;
+
+    #[test]
+    fn expensive_patterns_are_rejected_before_any_engine_parses_them() {
+        let classes = r"\p{Any}".repeat(100);
+        for guide in [
+            Guide::Schema(format!(r#"{{"pattern":"{}a{}"}}"#, "(".repeat(9_000), ")".repeat(9_000))),
+            Guide::Regex(r"\w".repeat(9_000)),
+            Guide::Regex(format!("(?si){classes}")),
+            Guide::Grammar(format!("start: /{classes}/i")),
+        ] {
+            assert!(guide.check().unwrap_err().to_string().contains("exceed the limit"));
+        }
+        assert_eq!(Guide::Regex(r"(?i)[a-z]+@\w+".to_owned()).check(), Ok(()));
+        assert_eq!(Guide::Grammar(format!(r#"start: "/items" /{classes}/"#)).check(), Ok(()));
+    }
+}

@@ -1,0 +1,5 @@
+//! TODO: describe this module.
+
+pub mod link;
+pub mod stream;
+pub mod wire;
