@@ -84,7 +84,7 @@ def prerequisites(binary):
             fetch(binary, "--engine", "vllm", env={**os.environ, "HF_HUB_CACHE": cache})
 
     model_tests = """test(real_model) | test(/^embedded::tests::guided::/) | binary(system) & (
-        test(/^(moves|sidecar)::/) | test(killed_workers_answers_equal_undisturbed) | test(a_model_in_the_cache)
+        test(/^(kv_transfer|remote_engine)::/) | test(killed_workers_answers_equal_undisturbed) | test(a_model_in_the_cache)
         | test(greedy_answers_are_equal) | test(mesh_d_) | test(hung_external_server)
         | test(engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation)
         | test(/^rollout::(disk_tier|rolling_update|worker_with_another_template|external_engine)/))"""

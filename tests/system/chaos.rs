@@ -19,13 +19,13 @@ use serde_json::Value;
 use tokio::time::sleep;
 use tokio::time::timeout;
 
-use crate::harness::Cluster;
-use crate::harness::Events;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask_long;
-use crate::harness::client;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Events;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask_long;
+use crate::support::harness::client;
+use crate::support::harness::until;
 
 const API_KEY: &str = "chaos-test-key";
 const CLIENTS: usize = 12;

@@ -4,9 +4,9 @@ use std::os::unix::fs::PermissionsExt;
 
 use serde_json::Value;
 
-use crate::harness::Cluster;
-use crate::harness::ask;
-use crate::harness::client;
+use crate::support::harness::Cluster;
+use crate::support::harness::ask;
+use crate::support::harness::client;
 
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()

@@ -10,14 +10,14 @@ use futures::future::join_all;
 use serde_json::Value;
 use serde_json::json;
 
-use crate::harness::Cluster;
-use crate::harness::Events;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::ask_long;
-use crate::harness::model;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Events;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::ask_long;
+use crate::support::harness::model;
+use crate::support::harness::until;
 
 /// One answer of a request.
 #[derive(Debug, Default, Clone, PartialEq)]

@@ -3,16 +3,16 @@
 use std::time::Duration;
 use std::time::Instant;
 
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::model;
-use crate::net::eyes::settled;
-use crate::net::eyes::settled_for;
-use crate::net::figures::bar;
-use crate::net::figures::lasting;
-use crate::net::figures::seconds;
-use crate::net::lab::Lab;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::model;
+use crate::support::network::observer::settled;
+use crate::support::network::observer::settled_for;
+use crate::support::network::measurements::bar;
+use crate::support::network::measurements::lasting;
+use crate::support::network::measurements::seconds;
+use crate::support::network::cluster::Lab;
 
 const GATEWAY: &[&str] = &["--role", "router,gateway"];
 /// A state that holds this long has settled.

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::until;
-use crate::net::eyes::settled;
-use crate::net::eyes::settled_for;
-use crate::net::figures::seconds;
-use crate::net::lab::Lab;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::until;
+use crate::support::network::observer::settled;
+use crate::support::network::observer::settled_for;
+use crate::support::network::measurements::seconds;
+use crate::support::network::cluster::Lab;
 
 const GATEWAY: &[&str] = &["--role", "router,gateway"];
 const HOLD: Duration = Duration::from_secs(2);
@@ -79,7 +79,7 @@ async fn mesh_c_a_node_started_before_its_seed_joins_when_the_seed_is_there() {
     let lab = Lab::new(2).await;
     let early = lab.start(1, "early", &[0], &[]).await;
     // Long enough that tries are as rare as they become.
-    tokio::time::sleep(crate::net::figures::lasting(6, 60)).await;
+    tokio::time::sleep(crate::support::network::measurements::lasting(6, 60)).await;
     let seed = lab.start(0, "seed", &[], GATEWAY).await;
     let all = [&early, &seed];
     let joined = settled_for("joined", PATIENCE, HOLD, || lab.eyes.one_cluster(&all, &["early", "seed"])).await;

@@ -13,15 +13,15 @@ use futures::future::join_all;
 use serde_json::Value;
 use serde_json::json;
 
-use crate::foreign::Foreign;
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::ask_long;
-use crate::harness::client;
-use crate::harness::model;
-use crate::harness::until;
+use crate::support::fake_engine::Foreign;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::ask_long;
+use crate::support::harness::client;
+use crate::support::harness::model;
+use crate::support::harness::until;
 
 const MODEL: &str = "model";
 

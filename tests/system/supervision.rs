@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::commanded::commanded;
-use crate::foreign::Foreign;
-use crate::foreign::Wrong;
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::ask_long;
-use crate::harness::client;
-use crate::harness::model;
-use crate::harness::until;
+use crate::engine_faults::commanded;
+use crate::support::fake_engine::Foreign;
+use crate::support::fake_engine::Wrong;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::ask_long;
+use crate::support::harness::client;
+use crate::support::harness::model;
+use crate::support::harness::until;
 
 async fn actors(cluster: &Cluster, node: &Node) -> Vec<Value> {
     let all = cluster.rows("actors", node).await;

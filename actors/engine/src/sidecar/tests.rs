@@ -32,7 +32,7 @@ use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 use starling_protocol::structured_output::Guide;
 
-#[path = "../../../../tests/system/foreign.rs"]
+#[path = "../../../../tests/system/support/fake_engine.rs"]
 mod foreign;
 
 use foreign::Foreign;

@@ -3,14 +3,14 @@
 use futures::future::join_all;
 use serde_json::json;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::client;
-use crate::harness::post;
-use crate::harness::stream_from;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::client;
+use crate::support::harness::post;
+use crate::support::harness::stream_from;
+use crate::support::harness::until;
 
 /// A node with one fast simulated worker.
 pub(crate) async fn fast_node(cluster: &Cluster, flags: &[&str]) -> Node {

@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::until;
-use crate::net::eyes::settled;
-use crate::net::eyes::settled_for;
-use crate::net::figures::seconds;
-use crate::net::forward::Forward;
-use crate::net::lab::Lab;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::until;
+use crate::support::network::observer::settled;
+use crate::support::network::observer::settled_for;
+use crate::support::network::measurements::seconds;
+use crate::support::network::port_forward::Forward;
+use crate::support::network::cluster::Lab;
 
 const GATEWAY: &[&str] = &["--role", "router,gateway"];
 const HOLD: Duration = Duration::from_secs(2);

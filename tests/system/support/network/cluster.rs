@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
-use super::eyes::Eyes;
+use super::observer::Eyes;
 use super::fabric::Fabric;
 use super::fabric::Seen;
 use super::namespace;
@@ -12,9 +12,9 @@ use super::namespace::Namespace;
 use super::namespace::ip;
 use super::packet::Nat;
 use super::tun;
-use crate::harness::Cluster;
-use crate::harness::Launched;
-use crate::harness::Node;
+use crate::support::harness::Cluster;
+use crate::support::harness::Launched;
+use crate::support::harness::Node;
 
 /// The port of every node's cluster address, and the one of its HTTP server.
 const MESH_PORT: u16 = 7400;

@@ -1,11 +1,11 @@
 //! After load everything counted is back at zero, and memory is flat.
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::ask_long;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::ask_long;
+use crate::support::harness::until;
 
 /// What must be zero on every node when nothing runs.
 const ZERO_AT_REST: &[&str] = &[

@@ -9,10 +9,10 @@ use futures::future::join_all;
 use serde_json::Value;
 use serde_json::json;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::ask_long;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::ask_long;
+use crate::support::harness::until;
 
 /// A planner looks once a second, and does nothing in its first looks. Machines are slow.
 const PATIENCE: Duration = Duration::from_secs(90);

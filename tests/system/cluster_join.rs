@@ -2,13 +2,13 @@
 
 use serde_json::json;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::model;
-use crate::harness::until;
-use crate::net::figures::seconds;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::model;
+use crate::support::harness::until;
+use crate::support::network::measurements::seconds;
 
 /// A free port for a seed that is not there yet.
 fn free_port() -> u16 {

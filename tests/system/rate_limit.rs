@@ -4,12 +4,12 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::client;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::client;
+use crate::support::harness::until;
 
 /// Tokens per minute: 10 a second, 150 at once.
 const BUDGET: f64 = 600.0;

@@ -3,17 +3,17 @@
 use std::time::Duration;
 use std::time::Instant;
 
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::client;
-use crate::harness::until;
-use crate::net::eyes::settled;
-use crate::net::eyes::settled_for;
-use crate::net::figures::bar;
-use crate::net::figures::lasting;
-use crate::net::figures::seconds;
-use crate::net::lab::Lab;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::client;
+use crate::support::harness::until;
+use crate::support::network::observer::settled;
+use crate::support::network::observer::settled_for;
+use crate::support::network::measurements::bar;
+use crate::support::network::measurements::lasting;
+use crate::support::network::measurements::seconds;
+use crate::support::network::cluster::Lab;
 
 const GATEWAY: &[&str] = &["--role", "router,gateway"];
 const HOLD: Duration = Duration::from_secs(2);

@@ -10,14 +10,14 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::Cluster;
-use crate::harness::Launched;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask_long;
-use crate::harness::until;
-use crate::net::eyes::settled;
-use crate::net::lab::Lab;
+use crate::support::harness::Cluster;
+use crate::support::harness::Launched;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask_long;
+use crate::support::harness::until;
+use crate::support::network::observer::settled;
+use crate::support::network::cluster::Lab;
 
 /// A copy of the cluster's key file, as on another machine.
 fn copy(cluster: &Cluster, name: &str) -> PathBuf {
@@ -78,7 +78,7 @@ impl Traffic {
                 while !over.load(Ordering::Relaxed) {
                     number += 1;
                     let body = ask_long(&model, &format!("{lane} {number} tell me of the cormorant"), 64);
-                    let told = crate::harness::stream_from(&url, &body).await.rest().await;
+                    let told = crate::support::harness::stream_from(&url, &body).await.rest().await;
                     if told.error.is_some() || !told.done || told.finish.as_deref() != Some("length") {
                         faults.push(format!("{told:?}"));
                     }
@@ -221,7 +221,7 @@ async fn mesh_a_roll_and_a_node_with_the_old_key_show_no_name_and_no_key_on_the_
     let ring = std::fs::read_to_string(&egret_key).unwrap();
     run(&["use", &second]).await;
     run(&["remove", &first]).await;
-    let (status, body) = heron.chat(&crate::harness::ask("ibis-model", "the secret cormorant", 8)).await;
+    let (status, body) = heron.chat(&crate::support::harness::ask("ibis-model", "the secret cormorant", 8)).await;
     assert_eq!(status, 200, "{body}");
     let late = lab.launch(2, "bittern-late", &[0, 1], &["--key-file", text(&old)]).ready().await;
     let refused = async || late.tail().contains("accepts none of this node's keys");

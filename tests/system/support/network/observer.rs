@@ -20,7 +20,7 @@ use starling_cluster::transport::link::ControlClient;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::task::JoinSet;
 
-use crate::harness::Node;
+use crate::support::harness::Node;
 
 /// How long a node gets for an answer. A frozen node gives none.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);

@@ -3,12 +3,12 @@
 use futures::future::join_all;
 use serde_json::Value;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask_long;
-use crate::harness::model;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask_long;
+use crate::support::harness::model;
+use crate::support::harness::until;
 
 const STREAMS: usize = 8;
 const TOKENS: u32 = 240;

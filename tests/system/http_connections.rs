@@ -25,16 +25,16 @@ use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::ask_long;
-use crate::harness::client;
-use crate::harness::until;
-use crate::net::figures::bar;
-use crate::net::figures::lasting;
-use crate::net::figures::seconds;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::ask_long;
+use crate::support::harness::client;
+use crate::support::harness::until;
+use crate::support::network::measurements::bar;
+use crate::support::network::measurements::lasting;
+use crate::support::network::measurements::seconds;
 
 /// A chat as it goes over the wire.
 fn request(body: &Value) -> String {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 use std::time::Instant;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::ask_long;
-use crate::harness::until;
-use crate::net::figures::seconds;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::ask_long;
+use crate::support::harness::until;
+use crate::support::network::measurements::seconds;
 
 /// A worker with an HTTP server, for its metrics.
 async fn worker(cluster: &Cluster, name: &str, seed: &Node) -> Node {

@@ -2,14 +2,14 @@
 
 use serde_json::json;
 
-use crate::harness::Cluster;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::ask_long;
-use crate::harness::client;
-use crate::harness::model;
-use crate::harness::post;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::ask_long;
+use crate::support::harness::client;
+use crate::support::harness::model;
+use crate::support::harness::post;
+use crate::support::harness::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_node_answers_a_chat_with_the_simulated_engine() {

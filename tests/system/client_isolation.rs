@@ -12,11 +12,11 @@ use serde_json::json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::client;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::client;
+use crate::support::harness::until;
 
 const ALICE: &str = "test-key-of-alice";
 const BOB: &str = "test-key-of-bob";

@@ -2,11 +2,11 @@
 
 use serde_json::Value;
 
-use crate::harness::Cluster;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::client;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::client;
+use crate::support::harness::until;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ded_05_models_are_listed_from_what_the_gateway_knows() {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::net::eyes::settled;
-use crate::net::lab::Lab;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::network::observer::settled;
+use crate::support::network::cluster::Lab;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mesh_no_name_is_readable_on_the_wire_and_a_stranger_changes_nothing() {

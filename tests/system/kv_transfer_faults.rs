@@ -10,14 +10,14 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask_long;
-use crate::harness::post;
-use crate::harness::until;
-use crate::net::figures::seconds;
-use crate::net::lab::Lab;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask_long;
+use crate::support::harness::post;
+use crate::support::harness::until;
+use crate::support::network::measurements::seconds;
+use crate::support::network::cluster::Lab;
 
 /// What is zero on every process when nothing runs.
 const AT_REST: [&str; 6] = [

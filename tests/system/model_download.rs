@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use starling::config::DEFAULT_MODEL;
 use tokio::process::Command;
 
-use crate::harness::Cluster;
-use crate::harness::ask;
-use crate::harness::model;
+use crate::support::harness::Cluster;
+use crate::support::harness::ask;
+use crate::support::harness::model;
 
 /// What the hub's own tools are told on this machine, for a command whose environment was emptied.
 fn as_told(command: &mut Command) -> &mut Command {

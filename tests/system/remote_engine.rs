@@ -6,16 +6,16 @@ use std::time::Duration;
 use serde_json::Value;
 use serde_json::json;
 
-use crate::foreign::Foreign;
-use crate::foreign::Wrong;
-use crate::foreign::answer;
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::model;
-use crate::harness::post;
-use crate::harness::stream_from;
-use crate::harness::until;
+use crate::support::fake_engine::Foreign;
+use crate::support::fake_engine::Wrong;
+use crate::support::fake_engine::answer;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::model;
+use crate::support::harness::post;
+use crate::support::harness::stream_from;
+use crate::support::harness::until;
 
 /// Two nodes, a worker each, in front of two servers.
 struct Pair {

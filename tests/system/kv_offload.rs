@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::Cluster;
-use crate::harness::Events;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask_long;
-use crate::harness::post;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Events;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask_long;
+use crate::support::harness::post;
+use crate::support::harness::until;
 
 /// Room for some 4,000 tokens, one place.
 const SMALL: [&str; 6] = ["--workers", "1", "--sequences-max", "1", "--kv-mib", "16"];

@@ -3,12 +3,12 @@
 use std::process::Output;
 use std::time::Duration;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::ask;
-use crate::harness::ask_long;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::ask;
+use crate::support::harness::ask_long;
+use crate::support::harness::until;
 
 async fn fault(cluster: &Cluster, at: &Node, args: [&str; 2]) -> Output {
     let key = cluster.key();

@@ -6,10 +6,10 @@ use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::ask;
-use crate::harness::post;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::ask;
+use crate::support::harness::post;
 
 /// (what is wrong, the body, the field that the answer must name)
 fn chats(model: &str) -> Vec<(&'static str, Value, &'static str)> {

@@ -8,14 +8,14 @@ use futures::future::join_all;
 use serde_json::Value;
 use serde_json::json;
 
-use crate::batches::fast_node;
-use crate::foreign::Foreign;
-use crate::harness::Cluster;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::client;
-use crate::harness::model;
-use crate::harness::until;
+use crate::batch_admission::fast_node;
+use crate::support::fake_engine::Foreign;
+use crate::support::harness::Cluster;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::client;
+use crate::support::harness::model;
+use crate::support::harness::until;
 
 fn key_file(cluster: &Cluster, lines: &[&str]) -> String {
     let path = cluster.path().join("api-keys");

@@ -7,13 +7,13 @@ use futures::future::join_all;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use crate::harness::Cluster;
-use crate::harness::Events;
-use crate::harness::Node;
-use crate::harness::PATIENCE;
-use crate::harness::Told;
-use crate::harness::ask_long;
-use crate::harness::until;
+use crate::support::harness::Cluster;
+use crate::support::harness::Events;
+use crate::support::harness::Node;
+use crate::support::harness::PATIENCE;
+use crate::support::harness::Told;
+use crate::support::harness::ask_long;
+use crate::support::harness::until;
 
 const STREAMS: usize = 8;
 /// Long beside what a slow worker takes before it is left: 600 steps of 0.14 s.
