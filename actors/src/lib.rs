@@ -6,18 +6,16 @@
 //! asks for tokens.
 #![forbid(unsafe_code)]
 
-mod announce;
-pub mod cache_report;
-mod cards;
+pub mod catalog;
+pub mod kv_cache_stats;
 pub mod client;
 pub mod indexer;
 pub mod planner;
 pub mod rate_limit;
 pub mod router;
-mod seat;
+mod handle_slot;
 #[cfg(test)]
-mod testing;
+mod test_harness;
 pub mod transfer;
 pub mod tree;
-pub mod view;
 pub mod worker;

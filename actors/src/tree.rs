@@ -46,12 +46,12 @@ use starling_kv::offload::TierOptions;
 use starling_kv::transport::Ways;
 use thiserror::Error;
 
-use crate::cache_report::CacheRow;
-use crate::cards;
+use crate::kv_cache_stats::CacheRow;
+use crate::catalog::model_cards;
 use crate::client::ClusterClient;
 use crate::indexer::Indexer;
 use crate::indexer::IndexerArgs;
-use crate::indexer::knowledge::Knowledge;
+use crate::indexer::handle::Knowledge;
 use crate::planner::Planner;
 use crate::planner::PlannerOptions;
 use crate::planner::PlannerShared;
@@ -62,7 +62,7 @@ use crate::router::ShardRules;
 use crate::router::ShardShared;
 use crate::transfer::AgentShared;
 use crate::transfer::TransferAgent;
-use crate::view::View;
+use crate::catalog::cache::View;
 use crate::worker::Worker;
 use crate::worker::WorkerShared;
 use starling_protocol::decision::Receipt;
@@ -295,7 +295,7 @@ impl Node {
     ) -> Result<(), NodeError> {
         let supervisor = self.mesh.supervisor().child_supervisor("workers", Policy::default()).await?;
         self.supervisors.push(supervisor.clone());
-        let bundle = cards::put(&self.mesh, role.model.bundle()).ok_or(NodeError::Bundle)?;
+        let bundle = model_cards::put(&self.mesh, role.model.bundle()).ok_or(NodeError::Bundle)?;
         let agent = AgentShared::new(&self.mesh, ways);
         let (handle, shared) = (agent.handle().clone(), agent.clone());
         let make = move || (TransferAgent, shared.clone());

@@ -1,7 +1,7 @@
 //! `starling kv`: the caches of every worker, tier by tier.
 
 use clap::Args;
-use starling_actors::cache_report::CacheRow;
+use starling_actors::kv_cache_stats::CacheRow;
 
 use super::Failure;
 use super::inspect::Inspect;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde::Serialize;
-use starling_actors::cache_report::CacheRow;
+use starling_actors::kv_cache_stats::CacheRow;
 use starling_actors::planner::board::PlanRow;
 use starling_cluster::discovery::Instance;
 use starling_cluster::discovery::InstanceKind;

@@ -12,7 +12,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_actors::cache_report::CacheRow;
+use starling_actors::kv_cache_stats::CacheRow;
 use starling_actors::client::ClusterClient;
 use starling_actors::planner::board::PlanRow;
 use starling_cluster::discovery::InstanceKind;

@@ -1,6 +1,6 @@
 //! One request from its call to its stream: what is asked of the router and of the worker.
 //!
-//! Called by [`super::ClusterClient::generate`]. The way from there is [`super::journey`].
+//! Called by [`super::ClusterClient::generate`]. The way from there is [`super::dispatcher`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use super::GenerateStream;
 use super::Inner;
 use super::REACH_WAIT;
 use super::budget::pay;
-use super::journey::Journey;
-use super::question::Hashing;
+use super::dispatcher::Journey;
+use super::route_request::Hashing;
 use starling_protocol::constraints::Wishes;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::NO_DEADLINE;

@@ -5,16 +5,16 @@
 //! count) lies in its [`GenerateStream`] and goes with it.
 
 pub(crate) mod budget;
-mod bundle;
-mod failures;
+mod tokenizer_cache;
+mod failure_tracker;
 mod generate;
-mod journey;
-mod moving;
-mod outcome;
-mod own_load;
-mod question;
-mod route;
-mod stream;
+mod dispatcher;
+mod migration;
+mod error_classification;
+mod local_load;
+mod route_request;
+mod routing;
+mod response_stream;
 
 use starling_protocol::generate::BatchPart;
 use std::sync::Arc;
@@ -27,12 +27,12 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::time::Instant;
 
-use crate::indexer::knowledge::Knowledge;
-use crate::view::View;
+use crate::indexer::handle::Knowledge;
+use crate::catalog::cache::View;
 use budget::Budgets;
-use bundle::Bundles;
-use failures::Failures;
-use own_load::OwnLoad;
+use tokenizer_cache::Bundles;
+use failure_tracker::Failures;
+use local_load::OwnLoad;
 use starling_protocol::constraints::Wishes;
 use starling_protocol::decision_trace::Slip;
 use starling_protocol::generate::GenerateError;
@@ -40,7 +40,7 @@ use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::ServedModel;
 use starling_protocol::rate_limit::Standing;
 use starling_router::catalog::Catalog;
-pub use stream::GenerateStream;
+pub use response_stream::GenerateStream;
 
 /// How long a shard in whose queue a request waits may say nothing.
 pub(crate) const SIGN_MAX: Duration = Duration::from_secs(5);

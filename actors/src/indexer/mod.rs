@@ -2,13 +2,13 @@
 //!
 //! Parent: `router` supervisor. Children: none; one subscription task per worker belongs to its state.
 //! Mailbox: at most one pending "the directory changed", coalesced.
-//! Owns: the subscriptions. Writes [`knowledge::Knowledge`], which the shard reads without asking.
+//! Owns: the subscriptions. Writes [`handle::Knowledge`], which the shard reads without asking.
 //! Never: decides where a request goes.
 //! If it dies: its subscriptions end, the knowledge is cleared, the next life builds it from the workers' inventories;
 //! meanwhile the shard decides by its own book.
 
-mod guesses;
-pub mod knowledge;
+mod approx_index;
+pub mod handle;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,10 +30,10 @@ use starling_ids::WorkerId;
 use tokio::task::AbortHandle;
 use tokio::task::JoinSet;
 
-use crate::view::View;
-use knowledge::Knowledge;
-use knowledge::Token;
-use knowledge::Unfit;
+use crate::catalog::cache::View;
+use handle::Knowledge;
+use handle::Token;
+use handle::Unfit;
 use starling_protocol::endpoints;
 use starling_protocol::worker_events::BucketAsk;
 use starling_protocol::worker_events::Subscribe;

@@ -88,7 +88,7 @@ pub(super) fn raw(shared: &PlannerShared, catalog: &Catalog, model: &ModelId, se
 fn worker_seen(
     snapshot: &Snapshot,
     worker: &CatalogWorker,
-    told: Option<crate::indexer::knowledge::WorkerStatus>,
+    told: Option<crate::indexer::handle::WorkerStatus>,
 ) -> WorkerSeen {
     let sound = told.as_ref().is_some_and(|told| told.sound && told.report.is_some()) && !worker.suspect;
     let report = told.and_then(|told| told.report).map(|(_, report)| report);

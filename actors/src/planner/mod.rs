@@ -39,7 +39,7 @@ use starling_metrics::Metric;
 use tokio::time::MissedTickBehavior;
 
 use crate::router::ShardShared;
-use crate::view::View;
+use crate::catalog::cache::View;
 use board::Board;
 use board::PlanRow;
 use hook::Hook;

@@ -8,12 +8,12 @@ use bytes::Bytes;
 
 use super::board::PlanRow;
 use super::*;
-use crate::testing::Rig;
-use crate::testing::TestModel;
-use crate::testing::eventually;
-use crate::testing::prompt;
-use crate::testing::spec;
-use crate::testing::within;
+use crate::test_harness::Rig;
+use crate::test_harness::TestModel;
+use crate::test_harness::eventually;
+use crate::test_harness::prompt;
+use crate::test_harness::spec;
+use crate::test_harness::within;
 use crate::tree::NodeOptions;
 use crate::tree::WorkerRole;
 use starling_protocol::endpoints;

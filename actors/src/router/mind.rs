@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 use super::NO_SPARE_CAPACITY;
 use super::Reserved;
 use super::ShardRules;
-use crate::indexer::knowledge::Knowledge;
+use crate::indexer::handle::Knowledge;
 use crate::planner::policy::Seen;
 use crate::planner::policy::SeenAll;
 use starling_protocol::decision::Outcome;

@@ -27,7 +27,7 @@ use super::mind::Mind;
 use super::mind::Verdict;
 use super::post;
 use super::restarting;
-use crate::view::View;
+use crate::catalog::cache::View;
 use starling_protocol::model::VersionedModel;
 use starling_router::queue::Place;
 

@@ -59,8 +59,8 @@ pub(crate) use pull::Heard;
 pub(crate) use pull::Pull;
 pub(crate) use pull::pull;
 
-use crate::seat::Seat;
-use crate::seat::Seated;
+use crate::handle_slot::Seat;
+use crate::handle_slot::Seated;
 use crate::worker::WorkerShared;
 
 /// How often leases are looked at.

@@ -11,11 +11,11 @@ use starling_ids::WorkerId;
 use starling_kv::hash::block_hashes;
 use starling_protocol::sampling::StopParams;
 
-use crate::testing::Rig;
-use crate::testing::all;
-use crate::testing::eventually;
-use crate::testing::spec;
-use crate::testing::within;
+use crate::test_harness::Rig;
+use crate::test_harness::all;
+use crate::test_harness::eventually;
+use crate::test_harness::spec;
+use crate::test_harness::within;
 use starling_protocol::decision::Receipt;
 use starling_protocol::disagg::Role;
 use starling_protocol::generate::GenerateFrame;

@@ -14,13 +14,13 @@ use starling_engine::simulated::SimulatedModel;
 use starling_ids::ModelId;
 use starling_kv::hash::block_hashes;
 
-use crate::testing::Rig;
-use crate::testing::TestModel;
-use crate::testing::all;
-use crate::testing::eventually;
-use crate::testing::prompt;
-use crate::testing::spec;
-use crate::testing::within;
+use crate::test_harness::Rig;
+use crate::test_harness::TestModel;
+use crate::test_harness::all;
+use crate::test_harness::eventually;
+use crate::test_harness::prompt;
+use crate::test_harness::spec;
+use crate::test_harness::within;
 use starling_protocol::generate::GenerateSpec;
 
 /// A router with a client, and two nodes that compute, all in one process but each a node of its own: streams

@@ -57,13 +57,13 @@ use starling_protocol::model::ModelVersion;
 use tokio::sync::Semaphore;
 use tokio::sync::watch;
 
-use crate::announce::announce;
-use crate::announce::withdraw;
-use crate::cache_report;
-use crate::cache_report::CacheRow;
-use crate::cards;
-use crate::seat::Seat;
-use crate::seat::Seated;
+use crate::catalog::registration::announce;
+use crate::catalog::registration::withdraw;
+use crate::kv_cache_stats;
+use crate::kv_cache_stats::CacheRow;
+use crate::catalog::model_cards;
+use crate::handle_slot::Seat;
+use crate::handle_slot::Seated;
 use crate::transfer::AgentShared;
 use crate::transfer::KvDoor;
 use crate::tree::EngineManner;
@@ -258,7 +258,7 @@ impl WorkerShared {
     pub(crate) fn caches(&self) -> Vec<CacheRow> {
         let Some(port) = self.seat.now() else { return Vec::new() };
         let (load, tiers) = (port.load.borrow().load, *port.tiers.borrow());
-        cache_report::rows(&self.id, &load, tiers.as_ref())
+        kv_cache_stats::rows(&self.id, &load, tiers.as_ref())
     }
 
     /// Takes nothing new from now on; what runs goes on elsewhere when it can, else here.
@@ -313,7 +313,7 @@ impl WorkerShared {
         let instance = Instance {
             model: Some(self.model.card().id.clone()),
             labels,
-            card: capabilities.and_then(|capabilities| cards::put(&self.mesh, capabilities)),
+            card: capabilities.and_then(|capabilities| model_cards::put(&self.mesh, capabilities)),
             bundle: self.bundle,
             capacity: capabilities.map(|capabilities| capabilities.limits.sequences_max),
             layout: capabilities.map(|capabilities| capabilities.layout_digest),

@@ -8,12 +8,12 @@ use starling_cluster::discovery::InstanceKind;
 use crate::client::Call;
 use crate::rate_limit::quota::BURST_S;
 use crate::rate_limit::quota::owners;
-use crate::testing::Rig;
-use crate::testing::TestModel;
-use crate::testing::all;
-use crate::testing::eventually;
-use crate::testing::prompt;
-use crate::testing::spec;
+use crate::test_harness::Rig;
+use crate::test_harness::TestModel;
+use crate::test_harness::all;
+use crate::test_harness::eventually;
+use crate::test_harness::prompt;
+use crate::test_harness::spec;
 use starling_protocol::generate::GenerateError;
 
 /// Ten tokens a second, 150 at once.

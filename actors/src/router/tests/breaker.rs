@@ -11,12 +11,12 @@ use starling_cluster::transport::stream::Incoming;
 use starling_cluster::transport::stream::StreamHandler;
 use tokio::sync::watch;
 
-use crate::testing::Rig;
-use crate::testing::TestModel;
-use crate::testing::all;
-use crate::testing::eventually;
-use crate::testing::prompt;
-use crate::testing::spec;
+use crate::test_harness::Rig;
+use crate::test_harness::TestModel;
+use crate::test_harness::all;
+use crate::test_harness::eventually;
+use crate::test_harness::prompt;
+use crate::test_harness::spec;
 use starling_protocol::endpoints;
 
 /// A worker's door that is broken while it says so, and counts who came.
@@ -85,7 +85,7 @@ async fn eventually_cut_off(rig: &Rig, count: usize) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    crate::testing::within("its breaker turns", asked).await;
+    crate::test_harness::within("its breaker turns", asked).await;
 }
 
 async fn decide_once(rig: &Rig) -> starling_protocol::decision::Receipt {

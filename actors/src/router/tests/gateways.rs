@@ -8,13 +8,13 @@ use futures::future::join_all;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
-use crate::testing::Rig;
-use crate::testing::TestModel;
-use crate::testing::all;
-use crate::testing::eventually;
-use crate::testing::prompt;
-use crate::testing::spec;
-use crate::testing::within;
+use crate::test_harness::Rig;
+use crate::test_harness::TestModel;
+use crate::test_harness::all;
+use crate::test_harness::eventually;
+use crate::test_harness::prompt;
+use crate::test_harness::spec;
+use crate::test_harness::within;
 
 const GATEWAYS: usize = 8;
 

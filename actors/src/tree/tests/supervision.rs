@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use crate::testing::LONG_STEP_TOKEN;
-use crate::testing::Rig;
-use crate::testing::TestModel;
-use crate::testing::all;
-use crate::testing::eventually;
-use crate::testing::prompt;
-use crate::testing::spec;
-use crate::testing::within;
+use crate::test_harness::LONG_STEP_TOKEN;
+use crate::test_harness::Rig;
+use crate::test_harness::TestModel;
+use crate::test_harness::all;
+use crate::test_harness::eventually;
+use crate::test_harness::prompt;
+use crate::test_harness::spec;
+use crate::test_harness::within;
 use crate::tree::NodeOptions;
 use crate::tree::WorkerRole;
 use starling_protocol::disagg::Role;

@@ -31,7 +31,7 @@ use starling_kv::index::PrefixIndex;
 use starling_kv::index::Tier;
 use starling_metrics::Metric;
 
-use super::guesses::Guesses;
+use super::approx_index::Guesses;
 use starling_protocol::load::LoadReport;
 use starling_protocol::worker_events::BucketAsk;
 use starling_protocol::worker_events::BucketPart;

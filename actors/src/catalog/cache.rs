@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio::time::timeout_at;
 
-use crate::cards::Cards;
+use super::model_cards::Cards;
 use starling_router::catalog::Catalog;
 use starling_router::recent_models::RecentModels;
 

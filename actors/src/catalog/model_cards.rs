@@ -1,6 +1,6 @@
 //! The cards of workers: what each can do, as blobs that everybody fetches by digest.
 //!
-//! Called by workers, which put them, and by [`crate::view::View`], which reads the directory through them. Bounds:
+//! Called by workers, which put them, and by [`super::cache::View`], which reads the directory through them. Bounds:
 //! [`KEPT_MAX`] decoded cards; fetches as the blobs bound them.
 
 use std::collections::BTreeMap;

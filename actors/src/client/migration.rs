@@ -13,8 +13,8 @@ use starling_ids::WorkerId;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
-use super::journey::Journey;
-use super::stream::Leg;
+use super::dispatcher::Journey;
+use super::response_stream::Leg;
 use starling_protocol::generate::Moves;
 use starling_protocol::generate::Said;
 use starling_protocol::generate::WayNote;

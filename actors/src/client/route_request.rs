@@ -85,8 +85,8 @@ mod tests {
     use starling_ids::TokenId;
 
     use super::*;
-    use crate::testing::TestModel;
-    use crate::testing::spec;
+    use crate::test_harness::TestModel;
+    use crate::test_harness::spec;
     use starling_protocol::generate::SoFar;
 
     fn asked(spec: &GenerateSpec, hashing: Hashing) -> RouteRequest {

@@ -14,7 +14,7 @@ use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
 use super::REACH_WAIT;
-use crate::view::View;
+use crate::catalog::cache::View;
 use starling_protocol::generate::GenerateError;
 use starling_router::catalog::CatalogModel;
 

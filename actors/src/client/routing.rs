@@ -21,9 +21,9 @@ use tokio::time::timeout;
 
 use super::Inner;
 use super::SIGN_MAX;
-use super::outcome::Tries;
-use super::own_load::OwnGuard;
-use crate::indexer::knowledge::WorkerStatus;
+use super::error_classification::Tries;
+use super::local_load::OwnGuard;
+use crate::indexer::handle::WorkerStatus;
 use crate::router::LEAVE;
 use starling_protocol::decision::Receipt;
 use starling_protocol::disagg::KvSource;

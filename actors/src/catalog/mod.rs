@@ -1,0 +1,8 @@
+//! The catalog of models and workers, built on service discovery.
+//!
+//! Workers register their endpoints in the directory and publish a model card as a content-addressed blob. Every
+//! node joins the two into a cached catalog for routing.
+
+pub mod cache;
+pub(crate) mod model_cards;
+pub(crate) mod registration;
