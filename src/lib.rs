@@ -329,7 +329,6 @@ pub mod control;
 pub mod facts;
 pub mod home;
 mod http_server;
-pub mod hub;
 pub mod logging;
 mod model;
 pub mod node;

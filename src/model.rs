@@ -1,6 +1,6 @@
 //! From the setting `model` to a model in memory: fetched when it has a name on the hub, then loaded.
 //!
-//! Called by a starting node; `starling fetch` does the first half alone. Bounds: those of [`crate::hub`].
+//! Called by a starting node; `starling fetch` does the first half alone. Bounds: those of [`starling_hub`].
 
 use std::path::Path;
 use std::path::PathBuf;
@@ -19,8 +19,8 @@ use starling_protocol::constraints::REVISION;
 
 use crate::config::Config;
 use crate::config::ModelSource;
-use crate::hub::Hub;
-use crate::hub::Part;
+use starling_hub::Hub;
+use starling_hub::Part;
 use crate::node::StartError;
 use crate::progress::LoadProgress;
 

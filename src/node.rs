@@ -56,7 +56,7 @@ use crate::home::NodeFile;
 use crate::http_server::HttpError;
 use crate::http_server::HttpServer;
 use crate::http_server::HttpSettings;
-use crate::hub::HubError;
+use starling_hub::HubError;
 use crate::model;
 use crate::open_files;
 use crate::shutdown::Ending;

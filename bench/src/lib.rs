@@ -17,7 +17,7 @@ use std::process::Command;
 
 use serde::Serialize;
 use starling_engine::Activations;
-use starling_engine::hub::HubFolder;
+use starling_hub::HubFolder;
 
 /// Where and of what a figure was taken.
 #[derive(Debug, Clone, Serialize)]

@@ -6,8 +6,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::hub::HubOptions;
-use crate::hub::Token;
+use starling_hub::HubOptions;
+use starling_hub::Token;
 
 /// The hub's address.
 const ENDPOINT: &str = "https://huggingface.co";

@@ -20,7 +20,7 @@ use starling_actors::tree::EngineManner;
 use starling_engine::Activations;
 use starling_engine::EngineKind;
 use starling_engine::KernelChoice;
-use starling_engine::hub::HubModel;
+use starling_hub::HubModel;
 use starling_engine::sidecar::ServerOptions;
 use starling_engine::simulated::Timing;
 use starling_engine::simulated::faults::Fault;
@@ -37,7 +37,7 @@ use starling_router::queue::QueueConfig;
 use starling_router::spread::SpreadRule;
 use thiserror::Error;
 
-use crate::hub::HubOptions;
+use starling_hub::HubOptions;
 pub use layers::Layered;
 pub use layers::Source;
 pub use layers::Value;

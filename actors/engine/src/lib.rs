@@ -11,7 +11,6 @@ pub mod backend;
 pub mod contract;
 pub mod core;
 pub mod embedded;
-pub mod hub;
 pub mod identity;
 pub mod loader;
 pub mod sampling;

@@ -14,7 +14,7 @@ use std::time::Instant;
 use futures::StreamExt;
 use serde_json::Value;
 use starling::config::DEFAULT_MODEL;
-use starling_engine::hub::HubFolder;
+use starling_hub::HubFolder;
 use tokio::io::AsyncBufReadExt;
 use tokio::io::BufReader;
 use tokio::process::Child;

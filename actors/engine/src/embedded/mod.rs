@@ -49,7 +49,6 @@ use self::weights::Tensors;
 use crate::contract::Engine;
 use crate::contract::SubmitError;
 use crate::core::CoreEngine;
-use crate::hub;
 use crate::identity::Checkpoint;
 use crate::identity::KvIdentity;
 use crate::loader::LoadError;
@@ -148,7 +147,7 @@ pub(crate) fn voice_from(path: &Path) -> Result<Borrowed, LoadError> {
 
 /// The name a folder or file suggests: on the hub, or a file's stem without the suffix that tells the quantization.
 pub(crate) fn suggested_name(path: &Path) -> Result<ModelId, LoadError> {
-    if let Some(id) = hub::repo_of(path).and_then(|repo| ModelId::new(&repo).ok()) {
+    if let Some(id) = starling_hub::repo_of(path).and_then(|repo| ModelId::new(&repo).ok()) {
         return Ok(id);
     }
     // `.` has a name only once it is resolved; a link keeps its own, it may point at a hash.

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use crate::hub;
 use crate::identity::Checkpoint;
 use crate::identity::IdentityOptions;
 use crate::loader::LoadError;
@@ -65,7 +64,7 @@ impl CheckpointSource {
 
     fn is_same_model(&self, engine_path: &str) -> bool {
         let resolved = Path::new(engine_path).canonicalize().ok();
-        hub::repo_of(&self.path).is_some_and(|repo| repo == engine_path)
+        starling_hub::repo_of(&self.path).is_some_and(|repo| repo == engine_path)
             || (resolved.is_some() && resolved == self.path.canonicalize().ok())
     }
 }
@@ -83,7 +82,7 @@ fn commit_or_digest(
 }
 
 fn hub_commit(path: &Path) -> Option<String> {
-    Some(format!("{}@{}", hub::repo_of(path)?, path.file_name()?.to_str()?))
+    Some(format!("{}@{}", starling_hub::repo_of(path)?, path.file_name()?.to_str()?))
 }
 
 #[cfg(test)]

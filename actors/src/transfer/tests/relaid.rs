@@ -13,7 +13,7 @@ use starling_engine::SequenceRequest;
 use starling_engine::SubmitError;
 use starling_engine::backend::BlockSlot;
 use starling_engine::backend::KvMemory;
-use starling_engine::hub::HubFolder;
+use starling_hub::HubFolder;
 use starling_engine::scheduler::Adoption;
 use starling_engine::scheduler::Carried;
 use starling_engine::scheduler::HandedOver;

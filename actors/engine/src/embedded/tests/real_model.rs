@@ -21,7 +21,7 @@ use crate::backend::BatchItem;
 use crate::contract::Engine;
 use crate::contract::SequenceId;
 use crate::contract::SequenceRequest;
-use crate::hub::HubFolder;
+use starling_hub::HubFolder;
 use crate::loader::Activations;
 use crate::loader::EngineKind;
 use crate::loader::KernelChoice;

@@ -18,7 +18,7 @@ use reqwest::header::HeaderValue;
 use reqwest::header::LOCATION;
 use reqwest::header::RANGE;
 use reqwest::redirect::Policy;
-use starling_engine::hub::HubModel;
+use super::cache::HubModel;
 
 use super::HubError;
 use super::HubOptions;

@@ -6,6 +6,9 @@
 //! Never: fetches a file that nobody reads, runs what it fetched, or logs the token. Bounds: each answer and each silence has a
 //! deadline ([`HubOptions`]); a file that breaks off is gone on with, and given up after [`download::TRIES`] tries without news.
 
+#![forbid(unsafe_code)]
+
+mod cache;
 mod client;
 mod download;
 #[cfg(test)]
@@ -17,11 +20,13 @@ use std::path::Path;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use starling_engine::hub::HubFolder;
-use starling_engine::hub::HubModel;
-use starling_engine::hub::Known;
+pub use self::cache::HubFolder;
+pub use self::cache::HubModel;
+pub use self::cache::Known;
 use thiserror::Error;
 
+pub use self::cache::HubModelError;
+pub use self::cache::repo_of;
 use self::client::Client;
 use self::client::Remote;
 
@@ -205,7 +210,7 @@ impl Hub {
         if let (Cached::Whole, Some(commit)) = (&cached, &commit) {
             return Ok(folder.snapshot(commit));
         }
-        match (self.fetch(model, (&folder, commit.clone()), part, heard).await, commit) {
+        match (self.fetch(model, &folder, commit.clone(), part, heard).await, commit) {
             (Err(HubError::Away { reason, .. }), Some(commit)) if cached == Cached::Enough => {
                 tracing::info!(%model, reason, "the hub was not asked for files that the model may do without");
                 Ok(folder.snapshot(&commit))
@@ -217,7 +222,8 @@ impl Hub {
     async fn fetch(
         &self,
         model: &HubModel,
-        (folder, commit): (&HubFolder, Option<String>),
+        folder: &HubFolder,
+        commit: Option<String>,
         part: Part,
         heard: &mut (dyn FnMut(f32) + Send),
     ) -> Result<PathBuf, HubError> {
