@@ -88,7 +88,7 @@ def prerequisites(binary):
         | test(greedy_answers_are_equal) | test(mesh_d_) | test(hung_external_server)
         | test(engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation)
         | test(/^rollout::(disk_tier|rolling_update|worker_with_another_template|external_engine)/))"""
-    ucx_tests = "test(/^transport::tests::ucx/) | binary(loopback) & !test(a_library_that_is_not_there)"
+    ucx_tests = "package(starling-kv-transport) & test(/^tests::ucx/) | binary(loopback) & !test(a_library_that_is_not_there)"
     namespace_tests = "binary(system) & (test(/::.*mesh_/) | test(killed_stopped_and_cut_off))"
     return [
         Prerequisite("UCX", probe_ucx, ucx_tests, "ucx"),

@@ -39,8 +39,8 @@ use starling_gateway::Limits;
 use starling_ids::EndpointName;
 use starling_kv::offload::DiskOptions;
 use starling_kv::offload::TierOptions;
-use starling_kv::transport::UcxConfig;
-use starling_kv::transport::Ways;
+use starling_kv_transport::UcxConfig;
+use starling_kv_transport::Ways;
 use thiserror::Error;
 
 use crate::api_keys;

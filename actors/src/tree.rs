@@ -43,7 +43,7 @@ use starling_ids::NodeId;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
 use starling_kv::offload::TierOptions;
-use starling_kv::transport::Ways;
+use starling_kv_transport::Ways;
 use thiserror::Error;
 
 use crate::kv_cache_stats::CacheRow;

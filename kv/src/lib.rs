@@ -1,5 +1,4 @@
-//! KV blocks as data: hashes, events, the prefix index, the block pool, layouts, tiers below the device, and the transports
-//! that move their bytes.
+//! KV cache management: block hashes, events, prefix index, block pool, layouts and offloading.
 //!
 //! What decides is pure: no I/O, no clock, no threads. A file that acts says so in its first line (`Shell:`).
 
@@ -10,4 +9,3 @@ pub mod index;
 pub mod layout;
 pub mod offload;
 pub mod pool;
-pub mod transport;

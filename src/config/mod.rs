@@ -30,7 +30,7 @@ use starling_gateway::text::reasoning::ReasoningFormat;
 use starling_gateway::text::tools::ToolFormat;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
-use starling_kv::transport::TransportKind;
+use starling_kv_transport::TransportKind;
 use starling_protocol::disagg::Role;
 use starling_router::policy::PolicyConfig;
 use starling_router::queue::QueueConfig;

@@ -34,7 +34,7 @@ use starling_engine::simulated::Timing;
 use starling_engine::stall::StallConfig;
 use starling_gateway::Limits;
 use starling_gateway::RequestLimits;
-use starling_kv::transport::TransportKind;
+use starling_kv_transport::TransportKind;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::PolicyError;
 use starling_router::policy::Table;

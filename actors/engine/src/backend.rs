@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use starling_ids::TokenId;
 pub use starling_kv::pool::BlockSlot;
-use starling_kv::transport::Region;
+use starling_kv_transport::Region;
 
 use crate::contract::EngineError;
 

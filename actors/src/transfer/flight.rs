@@ -10,12 +10,12 @@ use std::sync::PoisonError;
 use std::time::Duration;
 
 use starling_kv::layout::KvLayout;
-use starling_kv::transport::Batch;
-use starling_kv::transport::Checksums;
-use starling_kv::transport::Direction;
-use starling_kv::transport::Page;
-use starling_kv::transport::Refusal;
-use starling_kv::transport::TransferError;
+use starling_kv_transport::Batch;
+use starling_kv_transport::Checksums;
+use starling_kv_transport::Direction;
+use starling_kv_transport::Page;
+use starling_kv_transport::Refusal;
+use starling_kv_transport::TransferError;
 use starling_metrics::Metric;
 
 use super::face::KvFace;

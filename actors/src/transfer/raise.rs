@@ -17,7 +17,7 @@ use starling_ids::TokenId;
 use starling_kv::index::Tier;
 use starling_kv::offload::Reading;
 use starling_kv::offload::TierBlock;
-use starling_kv::transport::page_sum;
+use starling_kv_transport::page_sum;
 use starling_metrics::Metric;
 use tokio::sync::Semaphore;
 use tokio::sync::SemaphorePermit;

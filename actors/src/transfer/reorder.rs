@@ -8,7 +8,7 @@ use starling_engine::backend::KvMemory;
 use starling_kv::layout::KvLayout;
 use starling_kv::layout::Piece;
 use starling_kv::layout::convert;
-use starling_kv::transport::TransferError;
+use starling_kv_transport::TransferError;
 
 /// See the module.
 pub(super) struct Reorder<'a> {
@@ -45,7 +45,7 @@ impl<'a> Reorder<'a> {
 mod tests {
     use starling_kv::layout::KvDtype;
     use starling_kv::layout::KvOrder;
-    use starling_kv::transport::Region;
+    use starling_kv_transport::Region;
 
     use super::*;
 

@@ -8,8 +8,8 @@ use serde::Serialize;
 use starling_ids::AttemptId;
 use starling_ids::TokenId;
 use starling_kv::layout::KvLayout;
-use starling_kv::transport::Descriptor;
-use starling_kv::transport::GrantToken;
+use starling_kv_transport::Descriptor;
+use starling_kv_transport::GrantToken;
 
 use super::lease::Granted;
 use super::lease::HolderTicket;

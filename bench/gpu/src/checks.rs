@@ -7,7 +7,7 @@ use starling_cuda::Gpu;
 use starling_cuda::Span;
 use starling_cuda::Staging;
 use starling_cuda::Stream;
-use starling_kv::transport::page_sum;
+use starling_kv_transport::page_sum;
 
 use crate::Outcome;
 use crate::work::PATIENCE;

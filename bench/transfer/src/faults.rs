@@ -9,14 +9,14 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 use serde_json::json;
-use starling_kv::transport::Batch;
-use starling_kv::transport::Direction;
-use starling_kv::transport::Fabric;
-use starling_kv::transport::Page;
-use starling_kv::transport::Region;
-use starling_kv::transport::Session;
-use starling_kv::transport::TransferError;
-use starling_kv::transport::TransportKind;
+use starling_kv_transport::Batch;
+use starling_kv_transport::Direction;
+use starling_kv_transport::Fabric;
+use starling_kv_transport::Page;
+use starling_kv_transport::Region;
+use starling_kv_transport::Session;
+use starling_kv_transport::TransferError;
+use starling_kv_transport::TransportKind;
 
 use crate::Failure;
 use crate::peer::DIRECTIONS;
@@ -73,7 +73,7 @@ fn long(local: &Region, peer: &Peer, direction: Direction) -> Batch {
 }
 
 /// Waits until a transfer moves bytes.
-fn moving(session: &Session, batch: Batch) -> starling_kv::transport::Transfer {
+fn moving(session: &Session, batch: Batch) -> starling_kv_transport::Transfer {
     let pull = batch.direction == Direction::Pull;
     let transfer = session.post(batch);
     let until = Instant::now() + Duration::from_secs(10);

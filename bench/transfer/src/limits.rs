@@ -13,7 +13,7 @@ use std::ptr;
 use std::time::Duration;
 use std::time::Instant;
 
-use starling_kv::transport::Region;
+use starling_kv_transport::Region;
 
 use crate::Failure;
 use crate::loads::Chance;

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 
-use starling_kv::transport::Batch;
-use starling_kv::transport::Checksums;
-use starling_kv::transport::Direction;
-use starling_kv::transport::Fabric;
-use starling_kv::transport::Page;
-use starling_kv::transport::Region;
-use starling_kv::transport::RegionId;
-use starling_kv::transport::Session;
-use starling_kv::transport::TransportKind;
-use starling_kv::transport::page_sum;
+use starling_kv_transport::Batch;
+use starling_kv_transport::Checksums;
+use starling_kv_transport::Direction;
+use starling_kv_transport::Fabric;
+use starling_kv_transport::Page;
+use starling_kv_transport::Region;
+use starling_kv_transport::RegionId;
+use starling_kv_transport::Session;
+use starling_kv_transport::TransportKind;
+use starling_kv_transport::page_sum;
 
 use crate::Failure;
 use crate::loads::Chance;

@@ -1,7 +1,7 @@
 //! What can go wrong with a GPU. Built where it happens; matched by the worker, which then keeps to host memory.
 
 use cudarc::driver::result::DriverError;
-use starling_kv::transport::TransferError;
+use starling_kv_transport::TransferError;
 
 /// A fault of the GPU, its driver, or a request that does not fit its memory.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -7,7 +7,7 @@ use cudarc::nvrtc::Ptx;
 use cudarc::nvrtc::compile_ptx_with_opts;
 use cudarc::nvrtc::sys;
 
-use starling_kv::transport::page_sum;
+use starling_kv_transport::page_sum;
 
 use crate::error::CudaError;
 

@@ -7,14 +7,14 @@
 //! How blocks leave a GPU:
 //!
 //! - **To this process's host memory, a disk or another machine:** [`Staging`] is host memory that the GPU can reach and
-//!   that is also a [`starling_kv::transport::Region`]. [`Stream::copy`] gathers scattered pages into a lease of it with
+//!   that is also a [`starling_kv_transport::Region`]. [`Stream::copy`] gathers scattered pages into a lease of it with
 //!   one kernel, and any transport (`shm`, `tcp`, `ucx`) moves it from there. The other side scatters from its own.
 //! - **To another process on the same machine:** [`DeviceMemory::share`] gives a ticket that [`PeerMemory::open`] maps. The
 //!   same kernel then copies from GPU to GPU, without the host.
 //! - **Between tiers:** the device pool is [`starling_kv::pool::BlockPool`] over a [`DevicePool`]; what it evicts is gathered
 //!   for the host tier.
 //!
-//! [`Stream::sums`] hashes pages on the GPU to the same numbers as [`starling_kv::transport::page_sum`], so a block that
+//! [`Stream::sums`] hashes pages on the GPU to the same numbers as [`starling_kv_transport::page_sum`], so a block that
 //! never touched the host is verified like every other. A [`Fence`] is a future: no thread waits for a GPU.
 //!
 //! What is trusted: as with shared memory, a process that opened a ticket can read all of the shared memory.

@@ -13,7 +13,7 @@ use std::sync::PoisonError;
 
 use cudarc::driver::DriverError;
 use cudarc::driver::sys;
-use starling_kv::transport::Region;
+use starling_kv_transport::Region;
 
 use crate::error::CudaError;
 use crate::error::Doing;

@@ -130,7 +130,7 @@ impl Stream {
         self.submitted(work)
     }
 
-    /// The xxh3-64 of each span (`to` is not looked at), the same numbers as [`starling_kv::transport::page_sum`].
+    /// The xxh3-64 of each span (`to` is not looked at), the same numbers as [`starling_kv_transport::page_sum`].
     pub fn sums(&self, memory: End<'_>, spans: &[Span]) -> Result<Sums, CudaError> {
         let memory = memory.memory();
         let list = pages::hashed(memory.place(), spans)?;

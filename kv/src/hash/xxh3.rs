@@ -1,19 +1,20 @@
-//! The numbers of XXH3's specification that this crate's own forms of it use.
-//!
-//! Called by the hash of sixteen tokens and by the copy that hashes. Pure.
+//! XXH3 constants, shared by the specialized block hash and the fused copy-and-checksum kernel.
 
-pub(crate) const PRIME_1: u64 = 0x9e37_79b1_85eb_ca87;
-pub(crate) const PRIME_2: u64 = 0xc2b2_ae3d_27d4_eb4f;
-#[cfg(target_arch = "x86_64")]
-pub(crate) const PRIME_3: u64 = 0x1656_67b1_9e37_79f9;
-pub(crate) const PRIME_4: u64 = 0x85eb_ca77_c2b2_ae63;
-#[cfg(target_arch = "x86_64")]
-pub(crate) const PRIME_5: u64 = 0x27d4_eb2f_1656_67c5;
+/// `XXH_PRIME64_1`.
+pub const PRIME_1: u64 = 0x9e37_79b1_85eb_ca87;
+/// `XXH_PRIME64_2`.
+pub const PRIME_2: u64 = 0xc2b2_ae3d_27d4_eb4f;
+/// `XXH_PRIME64_3`.
+pub const PRIME_3: u64 = 0x1656_67b1_9e37_79f9;
+/// `XXH_PRIME64_4`.
+pub const PRIME_4: u64 = 0x85eb_ca77_c2b2_ae63;
+/// `XXH_PRIME64_5`.
+pub const PRIME_5: u64 = 0x27d4_eb2f_1656_67c5;
 /// What the last step multiplies with.
-pub(crate) const AVALANCHE: u64 = 0x1656_6791_9e37_79f9;
+pub const AVALANCHE: u64 = 0x1656_6791_9e37_79f9;
 
 /// The default secret, 192 bytes as little-endian words.
-pub(crate) const SECRET: [u64; 24] = [
+pub const SECRET: [u64; 24] = [
     0xbe4b_a423_396c_feb8,
     0x1cad_21f7_2c81_017c,
     0xdb97_9083_e96d_d4de,

@@ -1,6 +1,6 @@
 //! UCX's communication library (UCP), opened at run time: checked-in bindings and safe handles over them.
 //!
-//! Called by the transport `ucx` of `starling-kv`; calls libucp. A program that links this crate needs no UCX: without one
+//! Called by the transport `ucx` of `starling-kv-transport`; calls libucp. A program that links this crate needs no UCX: without one
 //! [`Library::load`] says so. The published crate of this name binds UCP 1.4, which no living UCX speaks.
 //!
 //! What the handles see to:

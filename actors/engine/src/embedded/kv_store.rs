@@ -9,9 +9,9 @@
 use starling_kv::layout::KvDtype;
 use starling_kv::layout::KvLayout;
 use starling_kv::layout::KvOrder;
-use starling_kv::transport::Region;
-use starling_kv::transport::RegionGuard;
-use starling_kv::transport::TransferError;
+use starling_kv_transport::Region;
+use starling_kv_transport::RegionGuard;
+use starling_kv_transport::TransferError;
 
 use super::config::LlamaConfig;
 use super::kernels::generic::KEYS;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use starling_kv::transport::Region;
+use starling_kv_transport::Region;
 
 use super::text::Language;
 use super::text::State;

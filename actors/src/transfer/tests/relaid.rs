@@ -23,7 +23,7 @@ use starling_kv::layout::KvLayout;
 use starling_kv::layout::KvOrder;
 use starling_kv::layout::Piece;
 use starling_kv::layout::convert;
-use starling_kv::transport::Region;
+use starling_kv_transport::Region;
 use starling_protocol::model::Capabilities;
 use starling_protocol::model::ModelCard;
 use starling_protocol::tokenizer::TokenizerBundle;

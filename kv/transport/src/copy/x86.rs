@@ -17,13 +17,13 @@ use std::arch::x86_64::_mm256_storeu_si256;
 use std::arch::x86_64::_mm256_stream_si256;
 use std::arch::x86_64::_mm256_xor_si256;
 
-use crate::hash::xxh3::AVALANCHE;
-use crate::hash::xxh3::PRIME_1;
-use crate::hash::xxh3::PRIME_2;
-use crate::hash::xxh3::PRIME_3;
-use crate::hash::xxh3::PRIME_4;
-use crate::hash::xxh3::PRIME_5;
-use crate::hash::xxh3::SECRET;
+use starling_kv::hash::xxh3::AVALANCHE;
+use starling_kv::hash::xxh3::PRIME_1;
+use starling_kv::hash::xxh3::PRIME_2;
+use starling_kv::hash::xxh3::PRIME_3;
+use starling_kv::hash::xxh3::PRIME_4;
+use starling_kv::hash::xxh3::PRIME_5;
+use starling_kv::hash::xxh3::SECRET;
 
 const STRIPE: usize = 64;
 const BLOCK: usize = 16 * STRIPE;

@@ -7,13 +7,13 @@
 //! for each page its offset u64 and length u32, then the checksums, u64 each.
 //! Answer: 16 bytes: magic u32, code u8, three zeroes, page u32, number u32.
 
-use super::batch::Checksums;
-use super::batch::PAGES_MAX;
-use super::batch::RegionId;
-use super::descriptor::VERSION;
-use super::error::Refusal;
-use super::error::TransferError;
-use super::grant::GrantToken;
+use crate::batch::Checksums;
+use crate::batch::PAGES_MAX;
+use crate::batch::RegionId;
+use crate::descriptor::VERSION;
+use crate::error::Refusal;
+use crate::error::TransferError;
+use crate::grant::GrantToken;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"SKV1");
 /// Bytes before a request's lists.

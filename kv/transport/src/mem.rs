@@ -6,22 +6,22 @@ use std::sync::Arc;
 use std::sync::Weak;
 use std::time::Instant;
 
-use super::Transport;
-use super::batch::Batch;
-use super::batch::Direction;
-use super::batch::RegionId;
-use super::batch::Verifier;
-use super::copy;
-use super::descriptor::Descriptor;
-use super::descriptor::Offer;
-use super::descriptor::TransportKind;
-use super::error::TransferError;
-use super::grant::Ask;
-use super::host::Host;
-use super::region::Region;
-use super::session::Session;
-use super::session::Wire;
-use super::transfer::Progress;
+use crate::Transport;
+use crate::batch::Batch;
+use crate::batch::Direction;
+use crate::batch::RegionId;
+use crate::batch::Verifier;
+use crate::copy;
+use crate::descriptor::Descriptor;
+use crate::descriptor::Offer;
+use crate::descriptor::TransportKind;
+use crate::error::TransferError;
+use crate::grant::Ask;
+use crate::host::Host;
+use crate::region::Region;
+use crate::session::Session;
+use crate::session::Wire;
+use crate::transfer::Progress;
 
 /// Pages between two looks at deadline, cancellation and lease.
 const LOOK_EVERY: usize = 16;

@@ -20,7 +20,7 @@ use rustix::event::poll;
 use rustix::io;
 use rustix::io::Errno;
 
-use super::error::TransferError;
+use crate::error::TransferError;
 
 /// How long a thread that has just worked looks for more before it sleeps: about what waking it would cost. One that has had
 /// nothing to do sleeps without a look, so an idle one costs nothing.

@@ -21,16 +21,16 @@ use std::thread;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::batch::Batch;
-use super::descriptor::HostId;
-use super::descriptor::TransportKind;
-use super::error::Refusal;
-use super::error::TransferError;
-use super::transfer::Done;
-use super::transfer::Progress;
-use super::transfer::Transfer;
-use super::wait::Kick;
-use super::wait::watch;
+use crate::batch::Batch;
+use crate::descriptor::HostId;
+use crate::descriptor::TransportKind;
+use crate::error::Refusal;
+use crate::error::TransferError;
+use crate::transfer::Done;
+use crate::transfer::Progress;
+use crate::transfer::Transfer;
+use crate::wait::Kick;
+use crate::wait::watch;
 
 /// Batches that wait in one session.
 pub const QUEUE: usize = 64;

@@ -25,11 +25,11 @@ use std::time::Instant;
 use rustix::fs;
 use rustix::mm;
 
-use super::copy;
-use super::error::TransferError;
-use super::range_lock::Claim;
-use super::range_lock::RangeLock;
-use super::range_lock::RangeSet;
+use crate::copy;
+use crate::error::TransferError;
+use crate::range_lock::Claim;
+use crate::range_lock::RangeLock;
+use crate::range_lock::RangeSet;
 
 /// Longest wait for a conflicting guard. Reaching it means that two owners were given the same block.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -16,19 +16,19 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::batch::Direction;
-use super::batch::RegionId;
-use super::descriptor::HostId;
-use super::error::Refusal;
-use super::error::TransferError;
-use super::grant::Ask;
-use super::grant::Grant;
-use super::grant::GrantToken;
-use super::grant::Grants;
-use super::grant::Use;
-use super::region::Region;
-use super::wait::Bounds;
-use super::wait::Kick;
+use crate::batch::Direction;
+use crate::batch::RegionId;
+use crate::descriptor::HostId;
+use crate::error::Refusal;
+use crate::error::TransferError;
+use crate::grant::Ask;
+use crate::grant::Grant;
+use crate::grant::GrantToken;
+use crate::grant::Grants;
+use crate::grant::Use;
+use crate::region::Region;
+use crate::wait::Bounds;
+use crate::wait::Kick;
 
 /// Regions of one host at most.
 pub const REGIONS_MAX: usize = 256;

@@ -19,9 +19,9 @@ use std::task::Waker;
 use std::time::Duration;
 use std::time::Instant;
 
-use super::error::TransferError;
-use super::wait::Kick;
-use super::wait::watch;
+use crate::error::TransferError;
+use crate::wait::Kick;
+use crate::wait::watch;
 
 /// A transfer that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,12 +5,12 @@
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
-use super::batch::Checksums;
-use super::error::TransferError;
-use super::host::Serving;
-use super::region::Region;
-use super::region::RegionGuard;
-use super::stream::PageList;
+use crate::batch::Checksums;
+use crate::error::TransferError;
+use crate::host::Serving;
+use crate::region::Region;
+use crate::region::RegionGuard;
+use crate::stream::PageList;
 
 /// What makes one-sided operations and messages possible on a connection.
 pub(crate) trait Lanes: Send + Sync + 'static {

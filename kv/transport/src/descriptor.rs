@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::batch::RegionId;
-use super::grant::GrantToken;
+use crate::batch::RegionId;
+use crate::grant::GrantToken;
 
 /// Version of the data plane's wire; sides of different versions refuse each other.
 pub const VERSION: u16 = 2;
@@ -90,7 +90,7 @@ pub struct Descriptor {
     pub region: RegionId,
     /// Its bytes.
     pub len: u64,
-    /// Digest of the layout of the blocks in it ([`crate::layout::KvLayout::digest`]).
+    /// Digest of the layout of the blocks in it ([`starling_kv::layout::KvLayout::digest`]).
     pub layout: u64,
     /// Opens data connections; gives a right to the probe's bytes only.
     pub door: GrantToken,

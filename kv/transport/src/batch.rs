@@ -13,11 +13,11 @@ use serde::Deserialize;
 use serde::Serialize;
 use twox_hash::XxHash3_64;
 
-use super::error::TransferError;
-use super::grant::GrantToken;
-use super::range_lock::RangeSet;
-use super::region::Region;
-use super::region::page_range;
+use crate::error::TransferError;
+use crate::grant::GrantToken;
+use crate::range_lock::RangeSet;
+use crate::region::Region;
+use crate::region::page_range;
 
 /// Pages of one batch at most.
 pub const PAGES_MAX: usize = 65_536;

@@ -16,10 +16,10 @@ use std::time::Instant;
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::batch::Direction;
-use super::batch::RegionId;
-use super::error::Refusal;
-use super::range_lock::RangeSet;
+use crate::batch::Direction;
+use crate::batch::RegionId;
+use crate::error::Refusal;
+use crate::range_lock::RangeSet;
 
 /// Grants of one host at most, those included that ended while a peer still used them.
 pub const GRANTS_MAX: usize = 65_536;

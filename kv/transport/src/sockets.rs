@@ -27,12 +27,12 @@ use rustix::net::SocketFlags;
 use rustix::net::SocketType;
 use rustix::net::sockopt;
 
-use super::descriptor::HostId;
-use super::error::TransferError;
-use super::proto::ANSWER;
-use super::wait::Bounds;
-use super::wait::ready;
-use super::wait::receive;
+use crate::descriptor::HostId;
+use crate::error::TransferError;
+use crate::proto::ANSWER;
+use crate::wait::Bounds;
+use crate::wait::ready;
+use crate::wait::receive;
 
 /// What the kernel may hold of one connection's bytes; it grants what its own limit allows.
 const BUFFER: usize = 4 << 20;

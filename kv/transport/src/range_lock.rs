@@ -16,16 +16,16 @@ const CANCEL_POLL: Duration = Duration::from_millis(5);
 
 /// A set of bytes, stored as sorted, non-empty, non-adjacent ranges.
 #[derive(Debug)]
-pub(super) struct RangeSet(Vec<Range<u64>>);
+pub(crate) struct RangeSet(Vec<Range<u64>>);
 
 impl RangeSet {
     /// The union of `ranges`.
-    pub(super) fn union(ranges: Vec<Range<u64>>) -> Self {
+    pub(crate) fn union(ranges: Vec<Range<u64>>) -> Self {
         Self::merge(ranges).0
     }
 
     /// The union of `ranges`, or `None` if two of them overlap.
-    pub(super) fn disjoint(ranges: Vec<Range<u64>>) -> Option<Self> {
+    pub(crate) fn disjoint(ranges: Vec<Range<u64>>) -> Option<Self> {
         let (set, overlap) = Self::merge(ranges);
         (!overlap).then_some(set)
     }
@@ -46,7 +46,7 @@ impl RangeSet {
     }
 
     /// Whether `range` is non-empty and entirely in the set.
-    pub(super) fn covers(&self, range: &Range<u64>) -> bool {
+    pub(crate) fn covers(&self, range: &Range<u64>) -> bool {
         let after = self.0.partition_point(|own| own.start <= range.start);
         after > 0 && range.start < range.end && range.end <= self.0[after - 1].end
     }
@@ -66,9 +66,9 @@ impl RangeSet {
 
 /// The bytes that one lock holder accesses.
 #[derive(Debug)]
-pub(super) struct Claim {
-    pub(super) reads: RangeSet,
-    pub(super) writes: RangeSet,
+pub(crate) struct Claim {
+    pub(crate) reads: RangeSet,
+    pub(crate) writes: RangeSet,
 }
 
 impl Claim {
@@ -81,7 +81,7 @@ impl Claim {
 
 /// The claims currently held on one mapping.
 #[derive(Debug, Default)]
-pub(super) struct RangeLock {
+pub(crate) struct RangeLock {
     state: Mutex<LockState>,
     released: Condvar,
 }
@@ -100,7 +100,7 @@ impl RangeLock {
     }
 
     /// Blocks until no held claim conflicts with `claim`, or until `keep_waiting` fails.
-    pub(super) fn acquire<E>(
+    pub(crate) fn acquire<E>(
         &self,
         claim: &Arc<Claim>,
         mut keep_waiting: impl FnMut() -> Result<(), E>,
@@ -119,7 +119,7 @@ impl RangeLock {
         }
     }
 
-    pub(super) fn release(&self, claim: &Arc<Claim>) {
+    pub(crate) fn release(&self, claim: &Arc<Claim>) {
         let mut state = self.state();
         state.held.retain(|held| !Arc::ptr_eq(held, claim));
         if state.waiters > 0 {
@@ -128,7 +128,7 @@ impl RangeLock {
     }
 
     /// Runs a very short `access` under the table's mutex if no claim overlaps `range`. Does not allocate.
-    pub(super) fn run_if_unclaimed(&self, range: &Range<u64>, access: impl FnOnce()) -> bool {
+    pub(crate) fn run_if_unclaimed(&self, range: &Range<u64>, access: impl FnOnce()) -> bool {
         let state = self.state();
         let unclaimed = !state.held.iter().any(|held| held.writes.overlaps(range) || held.reads.overlaps(range));
         if unclaimed {

@@ -6,19 +6,19 @@
 use std::time::Duration;
 use std::time::Instant;
 
-use super::Fabric;
-use super::batch::Batch;
-use super::batch::Direction;
-use super::batch::Page;
-use super::descriptor::Descriptor;
-use super::descriptor::TransportKind;
-use super::error::TransferError;
-use super::host::Host;
-use super::host::PROBE;
-use super::host::PROBE_BYTES;
-use super::region::Region;
-use super::session::Session;
-use super::ucx::UcxConfig;
+use crate::Fabric;
+use crate::batch::Batch;
+use crate::batch::Direction;
+use crate::batch::Page;
+use crate::descriptor::Descriptor;
+use crate::descriptor::TransportKind;
+use crate::error::TransferError;
+use crate::host::Host;
+use crate::host::PROBE;
+use crate::host::PROBE_BYTES;
+use crate::region::Region;
+use crate::session::Session;
+use crate::ucx::UcxConfig;
 
 /// The longest that a probe of one transport takes.
 pub const PROBE_LIMIT: Duration = Duration::from_millis(500);
@@ -54,7 +54,7 @@ impl Ways {
 }
 
 /// The place of the one to keep among rates in bytes per second, the preferred transports first.
-pub(super) fn fastest(rates: &[f64]) -> Option<usize> {
+pub(crate) fn fastest(rates: &[f64]) -> Option<usize> {
     let better = |best: Option<usize>, at: usize| match best {
         Some(best) if rates[at] <= rates[best] * BETTER => Some(best),
         _ => Some(at),
@@ -63,7 +63,7 @@ pub(super) fn fastest(rates: &[f64]) -> Option<usize> {
 }
 
 /// See [`Fabric::choose`].
-pub(super) fn choose(fabric: &Fabric, peer: &Descriptor) -> Result<Session, TransferError> {
+pub(crate) fn choose(fabric: &Fabric, peer: &Descriptor) -> Result<Session, TransferError> {
     let have = fabric.kinds();
     let possible = |kind: TransportKind| peer.address(kind).is_some() && have.contains(&kind);
     if possible(TransportKind::Mem) && Host::find(peer.host).is_some() {

@@ -10,19 +10,19 @@ use std::os::fd::BorrowedFd;
 
 use twox_hash::XxHash3_64;
 
-use super::batch::Checksums;
-use super::batch::Segment;
-use super::batch::Verifier;
-use super::batch::page_sum;
-use super::batch::segments;
-use super::error::TransferError;
-use super::region::Region;
-use super::region::RegionGuard;
-use super::region::page_range;
-use super::wait::Bounds;
-use super::wait::receive;
-use super::wait::receive_all;
-use super::wait::send_with;
+use crate::batch::Checksums;
+use crate::batch::Segment;
+use crate::batch::Verifier;
+use crate::batch::page_sum;
+use crate::batch::segments;
+use crate::error::TransferError;
+use crate::region::Region;
+use crate::region::RegionGuard;
+use crate::region::page_range;
+use crate::wait::Bounds;
+use crate::wait::receive;
+use crate::wait::receive_all;
+use crate::wait::send_with;
 
 /// Pages of one region, in the order of the stream: (offset, bytes).
 pub(crate) type PageList<'a> = &'a [(u64, u32)];
