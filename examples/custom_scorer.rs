@@ -7,7 +7,7 @@ use starling::JoinConfig;
 use starling::Mesh;
 use starling::routing::Question;
 use starling::routing::Scorer;
-use starling::routing::Slot;
+use starling_router::workers::table::Slot;
 use starling::routing;
 use starling::worker::Node;
 use starling::worker::NodeOptions;

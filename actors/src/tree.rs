@@ -71,7 +71,7 @@ use starling_protocol::endpoints;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::PolicyError;
 use starling_router::queue::QueueConfig;
-use starling_router::spread::SpreadRule;
+use starling_router::sharding::partitioning::SpreadRule;
 
 /// What a worker node computes with.
 #[derive(Clone)]

@@ -34,7 +34,7 @@ use starling_kv_transport::TransportKind;
 use starling_protocol::disagg::Role;
 use starling_router::policy::PolicyConfig;
 use starling_router::queue::QueueConfig;
-use starling_router::spread::SpreadRule;
+use starling_router::sharding::partitioning::SpreadRule;
 use thiserror::Error;
 
 use starling_hub::HubOptions;

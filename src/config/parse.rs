@@ -40,8 +40,8 @@ use starling_router::policy::PolicyError;
 use starling_router::policy::Table;
 use starling_router::queue::Order;
 use starling_router::queue::QueueConfig;
-use starling_router::queue::rooms::Rooms;
-use starling_router::spread::SpreadRule;
+use starling_router::workers::admission::Rooms;
+use starling_router::sharding::partitioning::SpreadRule;
 
 /// Reads typed values out of the layers.
 pub(super) struct Reader<'a>(pub(super) &'a Layered);

@@ -25,7 +25,7 @@ use starling_protocol::model::EngineLimits;
 use starling_protocol::model::ModelCard;
 use starling_protocol::model::ModelVersion;
 
-use super::spread::PARTS_MAX;
+use crate::sharding::partitioning::PARTS_MAX;
 use starling_protocol::constraints::ADAPTER;
 use starling_protocol::constraints::Labels;
 use starling_protocol::constraints::Wishes;

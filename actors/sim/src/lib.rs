@@ -9,7 +9,7 @@
 pub mod cluster;
 pub mod plot;
 pub mod report;
-pub mod setup;
+pub mod config;
 pub mod sweep;
 #[cfg(test)]
 mod tests;

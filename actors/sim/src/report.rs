@@ -7,7 +7,7 @@ use serde::Serialize;
 use super::cluster::Run;
 use super::cluster::Served;
 use super::cluster::alone_ms;
-use super::setup::Setup;
+use crate::config::Setup;
 
 /// Bounds that a good answer keeps.
 #[derive(Debug, Clone, Copy, Serialize)]
@@ -107,7 +107,7 @@ pub fn summary(run: &Run, setup: &Setup, seen: &[u32], slo: Slo) -> Summary {
         alone_ms(&setup.timing, one.prompt.saturating_sub(cached), setup.step_tokens)
     };
     let follow_ups: Vec<&Served> = served.iter().filter(|one| one.base > 0).collect();
-    let block = super::setup::BLOCK;
+    let block = crate::config::BLOCK;
     Summary {
         requests: served.len(),
         failed: run.failed,

@@ -13,7 +13,7 @@ use super::cluster::SimError;
 use super::report::Slo;
 use super::report::Summary;
 use super::report::summary;
-use super::setup::Setup;
+use crate::config::Setup;
 use super::trace::Asked;
 use super::trace::rate;
 use super::trace::seen_before;
@@ -73,7 +73,7 @@ impl<'a> Sweep<'a> {
     /// As a run.
     pub fn capacity(&self, progress: impl FnMut(usize, Duration)) -> Result<f64, SimError> {
         let most = self.base.workers * self.base.sequences as usize;
-        let setup = Setup { concurrency: Some(most), faults: super::setup::Faults::default(), ..self.base.clone() };
+        let setup = Setup { concurrency: Some(most), faults: crate::config::Faults::default(), ..self.base.clone() };
         let setup = setup.with_policy(PolicyName::Dynamo);
         let ended = Cluster::new(&setup, self.asked)?.run(progress)?.ended;
         let (from, to) = (ended.len() / 5, ended.len() * 4 / 5);

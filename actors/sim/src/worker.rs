@@ -16,8 +16,8 @@ use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::load::LoadReport;
-use starling_router::step_time_model::RateBook;
-use starling_router::step_time_model::StepFacts;
+use starling_router::workers::step_time_model::RateBook;
+use starling_router::workers::step_time_model::StepFacts;
 
 /// A worker that has told nothing for this long tells again.
 const HEARTBEAT: Duration = Duration::from_millis(500);

@@ -13,7 +13,7 @@ use std::time::Instant;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
-use starling_router::breaker::Breaker;
+use starling_router::workers::circuit_breaker::Breaker;
 use starling_router::retries::Retries;
 
 /// Workers remembered; more, and it begins anew.
@@ -87,7 +87,7 @@ mod tests {
     use starling_ids::NodeId;
 
     use super::*;
-    use starling_router::breaker::FAULTS;
+    use starling_router::workers::circuit_breaker::FAULTS;
 
     #[test]
     fn a_new_life_is_not_held_to_the_faults_of_the_last() {

@@ -35,9 +35,9 @@ use starling_protocol::routing::WISHES;
 use starling_router::catalog::Catalog;
 use starling_router::catalog::CatalogWorker;
 use starling_router::fallback::two_choices;
-use starling_router::queue::rooms::best_effort_limit;
-use starling_router::slots::rank;
-use starling_router::slots::slot_of;
+use starling_router::workers::admission::best_effort_limit;
+use starling_router::sharding::rendezvous::rank;
+use starling_router::sharding::rendezvous::slot_of;
 
 /// Longest wait for a shard; a decision takes microseconds, so this is a dead or frozen node.
 const SHARD_MAX: Duration = Duration::from_millis(1_500);

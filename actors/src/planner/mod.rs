@@ -53,7 +53,7 @@ use policy::Plan;
 use policy::Rules;
 use starling_protocol::disagg::Role;
 use starling_router::catalog::Catalog;
-use starling_router::slots;
+use starling_router::sharding::rendezvous;
 
 /// Models that one node plans for; of more, the first by name.
 const MODELS_MAX: usize = 256;
@@ -227,7 +227,7 @@ impl PlannerState {
     /// Takes over the models that this node leads now, and leaves those that it does not lead any more.
     fn lead(&mut self, catalog: &Catalog, routers: &[NodeId]) {
         let (own, now) = (self.shared.view.mesh().node().clone(), self.now());
-        let leads = |model: &ModelId| slots::rank(model, 0, routers.to_vec()).first() == Some(&own);
+        let leads = |model: &ModelId| rendezvous::rank(model, 0, routers.to_vec()).first() == Some(&own);
         let names: BTreeSet<&ModelId> = catalog.models.keys().map(|model| &model.name).collect();
         let mine: Vec<ModelId> = names.into_iter().filter(|model| leads(model)).take(MODELS_MAX).cloned().collect();
         let mut board = lock(&self.shared.board);

@@ -33,11 +33,11 @@ use starling_protocol::routing::RouteRequest;
 use starling_protocol::routing::TENANT;
 use starling_protocol::routing::WISHES;
 use starling_router::catalog::Catalog;
-use starling_router::desk::Ask;
-use starling_router::desk::Decision;
-use starling_router::desk::Desk;
-use starling_router::desk::Ticket;
-use starling_router::desks::Desks;
+use starling_router::request::Ask;
+use starling_router::core::decision::Decision;
+use starling_router::core::model_router::Desk;
+use starling_router::request::Ticket;
+use starling_router::core::model_registry::Desks;
 use starling_router::policy::PolicyError;
 use starling_router::queue::Claim;
 use starling_router::queue::Entry;
@@ -46,12 +46,12 @@ use starling_router::queue::Queue;
 use starling_router::queue::QueueConfig;
 use starling_router::queue::Reason;
 use starling_router::queue::Refusal;
-use starling_router::queue::rooms::HeldBack;
-use starling_router::queue::turns;
-use starling_router::queue::turns::Caches;
-use starling_router::queue::turns::Waits;
-use starling_router::spread::Spread;
-use starling_router::spread::SpreadRule;
+use starling_router::workers::admission::HeldBack;
+use starling_router::core::dispatch;
+use starling_router::core::dispatch::Caches;
+use starling_router::core::dispatch::Waits;
+use starling_router::sharding::partitioning::Spread;
+use starling_router::sharding::partitioning::SpreadRule;
 use starling_router::tenant_slots::TenantCap;
 
 /// How often it looks who is silent.
@@ -173,7 +173,7 @@ impl Mind {
     }
 
     /// Over how many parts each model's decisions should be spread, as far as this shard sees. Called about once in
-    /// [`starling_router::spread::WINDOW`].
+    /// [`starling_router::sharding::partitioning::WINDOW`].
     pub(super) fn wishes(&mut self, catalog: &Catalog) -> Vec<(ModelId, u32)> {
         let (now, routers) = (self.now(), catalog.routers.len());
         self.spreads.retain(|model, _| catalog.announced.contains(model));
@@ -296,7 +296,7 @@ impl Mind {
         if (had_turn || nobody_waits)
             && (!request.best_effort || desk.has_spare_capacity(&question.ask(), now))
             && let Some(decision) =
-                turns::decide(desk, &*self.knowledge, (question.ask(), Duration::ZERO), overlaps, now)
+                dispatch::decide(desk, &*self.knowledge, (question.ask(), Duration::ZERO), overlaps, now)
         {
             if is_new && request.best_effort {
                 seen.arrived(request.prompt_tokens);
@@ -315,7 +315,7 @@ impl Mind {
         // Who refused for want of room may have some when the turn comes.
         question.request.exclude.clone_from(&question.request.failed);
         let held_back = if nobody_waits || had_turn { desk.held_back() } else { HeldBack::Turn };
-        let mut claim = turns::claim(desk, &*self.knowledge, &question.ask(), overlaps, rights(&question));
+        let mut claim = dispatch::claim(desk, &*self.knowledge, &question.ask(), overlaps, rights(&question));
         claim.has_capacity = desk.has_room(now) && desk.has_room_for(&question.ask(), now);
         let queue = self.queues.entry(model.clone()).or_insert_with(|| Queue::new(self.config.clone()));
         let (to, turn) = oneshot::channel();
@@ -383,7 +383,7 @@ impl Mind {
     fn hand_out(&mut self, model: &VersionedModel, now: Duration) -> Vec<Letter> {
         let Some(queue) = self.queues.get_mut(model).filter(|queue| !queue.is_empty()) else { return Vec::new() };
         let Some(desk) = self.desks.desk(model) else { return Vec::new() };
-        let gone = turns::hand_out(queue, desk, &*self.knowledge, now);
+        let gone = dispatch::hand_out(queue, desk, &*self.knowledge, now);
         let seen = self.seen.entry(model.name.clone()).or_default();
         let letter = |(entry, decision): (Entry<Asked>, Decision)| {
             let waited = now.saturating_sub(entry.since).as_secs_f64();

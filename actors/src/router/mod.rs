@@ -10,7 +10,7 @@
 //! If it dies: reservations are gone with it and gauges at zero; requests in flight go on; the next life starts with
 //! empty desks and leans on the workers' own reports until its book is whole again.
 
-mod keeper;
+mod ownership;
 mod mind;
 #[cfg(test)]
 mod tests;
@@ -52,7 +52,7 @@ use crate::planner::policy::SeenAll;
 use crate::handle_slot::Seat;
 use crate::handle_slot::Seated;
 use crate::catalog::cache::View;
-use keeper::Standing;
+use ownership::Standing;
 use mind::Answer;
 use mind::Grant;
 use mind::Letter;
@@ -65,14 +65,14 @@ use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::RouteNote;
 use starling_protocol::routing::RouteReply;
 use starling_protocol::routing::RouteRequest;
-use starling_router::desk::Decision;
-use starling_router::desk::Desk;
-use starling_router::desk::Ticket;
+use starling_router::core::decision::Decision;
+use starling_router::core::model_router::Desk;
+use starling_router::request::Ticket;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::PolicyError;
 use starling_router::queue::QueueConfig;
-use starling_router::regret::Regret;
-use starling_router::spread::SpreadRule;
+use starling_router::explain::regret::Regret;
+use starling_router::sharding::partitioning::SpreadRule;
 use waiting::Waiting;
 use waiting::balance;
 use waiting::pump;
@@ -232,7 +232,7 @@ impl Actor for RouterShard {
         if !face.tasks.spawn(pump(Arc::downgrade(&mind), shared.view.clone(), face.waits.clone())) {
             return Err("the queue is not looked after".into());
         }
-        if !face.tasks.spawn(keeper::keep(Arc::downgrade(&mind), shared.clone())) {
+        if !face.tasks.spawn(ownership::keep(Arc::downgrade(&mind), shared.clone())) {
             return Err("its slots are not looked after".into());
         }
         if !face.tasks.spawn(balance(Arc::downgrade(&mind), shared.view.clone())) {

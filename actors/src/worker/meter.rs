@@ -15,8 +15,8 @@ use tokio::sync::watch;
 
 use starling_protocol::load::LoadReport;
 use starling_protocol::load::TierRates;
-use starling_router::step_time_model::RateBook;
-use starling_router::step_time_model::StepFacts;
+use starling_router::workers::step_time_model::RateBook;
+use starling_router::workers::step_time_model::StepFacts;
 
 /// What was measured so far.
 #[derive(Debug)]

@@ -7,8 +7,8 @@ use twox_hash::XxHash3_64;
 use super::Question;
 use super::Scorer;
 use super::first_block;
-use super::mix;
-use crate::fleet::Slot;
+use crate::hash::mix;
+use crate::workers::table::Slot;
 
 /// A worker with so many requests is not overloaded, however idle the others are.
 const AT_EASE: f64 = 4.0;

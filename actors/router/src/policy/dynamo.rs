@@ -21,8 +21,8 @@ use super::Params;
 use super::PolicyError;
 use super::Question;
 use super::Scorer;
-use crate::desk::Ask;
-use crate::fleet::Slot;
+use crate::request::Ask;
+use crate::workers::table::Slot;
 
 /// The constants, with Dynamo's defaults.
 #[derive(Debug, Clone, Copy, PartialEq)]

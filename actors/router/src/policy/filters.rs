@@ -8,7 +8,7 @@ use super::Filter;
 use super::Params;
 use super::PolicyError;
 use super::Question;
-use crate::fleet::Slot;
+use crate::workers::table::Slot;
 use starling_protocol::constraints::Selector;
 
 /// Workers that refused or failed this request already.

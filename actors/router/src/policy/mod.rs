@@ -1,18 +1,18 @@
 //! How a worker is chosen: filters leave some out, scorers add up what each would cost, a picker takes one.
 //!
-//! Called by [`super::desk`] for each request. To write a policy of your own, implement one of the three traits (a scorer
+//! Called by [`crate::core::model_router`] for each request. To write a policy of your own, implement one of the three traits (a scorer
 //! is one function: [`plain`] has the shortest) and compose it with those that are here. Pure: randomness is a
 //! number in the question. Never: I/O, a clock, a lock.
 
 mod affinity;
 mod config;
-mod cost;
+mod latency_cost;
 mod dynamo;
 mod filters;
 mod params;
 mod pickers;
-mod plain;
-mod shared;
+mod baselines;
+mod popular_prefix;
 
 use std::fmt::Debug;
 
@@ -29,8 +29,8 @@ use starling_ids::RequestId;
 
 pub use affinity::PrefixHash;
 pub use affinity::Session;
-pub use cost::Cost;
-pub(super) use cost::by_its_account;
+pub use latency_cost::Cost;
+pub(super) use latency_cost::by_its_account;
 pub use dynamo::Dynamo;
 pub use dynamo::DynamoWeights;
 pub use filters::Adapted;
@@ -47,19 +47,19 @@ pub use pickers::Fairest;
 pub use pickers::Lowest;
 pub use pickers::Softmin;
 pub use pickers::TwoDraws;
-pub use plain::AnyOf;
-pub use plain::Far;
-pub use plain::Fill;
-pub use plain::KvUse;
-pub use plain::LeastLoaded;
-pub use plain::Missing;
-pub use plain::Turns;
+pub use baselines::AnyOf;
+pub use baselines::Far;
+pub use baselines::Fill;
+pub use baselines::KvUse;
+pub use baselines::LeastLoaded;
+pub use baselines::Missing;
+pub use baselines::Turns;
 
-use super::below::Below;
-use super::below::Load;
-use super::desk::Ask;
-use super::fleet::Fleet;
-use super::fleet::Slot;
+use crate::workers::offloaded_hits::Below;
+use crate::workers::offloaded_hits::Load;
+use crate::request::Ask;
+use crate::workers::table::Fleet;
+use crate::workers::table::Slot;
 
 /// All that one choice is made from.
 #[derive(Debug, Clone, Copy)]
@@ -287,15 +287,6 @@ impl Policy {
     }
 }
 
-/// A well mixed number of two others; the same everywhere, so that every node ranks alike.
-#[must_use]
-pub(super) fn mix(a: u64, b: u64) -> u64 {
-    // The finalizer of SplitMix64 (Steele, Lea, Flood 2014).
-    let mut x = a ^ b.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    x ^ (x >> 31)
-}
 
 /// The chain's first block as a number; prompts that begin alike have the same.
 pub(super) fn first_block(hashes: &[BlockHash], blocks: usize) -> Option<u64> {

@@ -4,8 +4,8 @@ use super::Params;
 use super::Picker;
 use super::PolicyError;
 use super::Question;
-use super::mix;
-use crate::fleet::Slot;
+use crate::hash::mix;
+use crate::workers::table::Slot;
 
 /// Costs that are looked at together.
 pub(super) const FEW: usize = 16;

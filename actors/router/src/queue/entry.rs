@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::rooms::HeldBack;
-use crate::desk::Hits;
+use crate::workers::admission::HeldBack;
+use crate::workers::prefix_hits::Hits;
 
 /// What a request brings to the queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -6,15 +6,13 @@
 //! has measured. Pure: time is an argument, `T` is whatever the caller wants back. Every step is O(log n) in what waits.
 //! Bounds: [`QueueConfig::places`] entries, [`QueueConfig::tenant_places`] of one tenant; those that had begun before come on top.
 
-mod drain;
+mod drain_rate;
 mod entry;
-mod lane;
-pub mod order;
-mod places;
-pub mod rooms;
+mod priority_class;
+pub mod ordering;
+mod shedding;
 #[cfg(test)]
 mod tests;
-pub mod turns;
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
@@ -25,18 +23,18 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::Serialize;
 
-use drain::Drain;
+use drain_rate::Drain;
 pub use entry::Claim;
 pub use entry::Entry;
 pub use entry::Offered;
 pub use entry::Place;
 pub use entry::Reason;
 pub use entry::Refusal;
-use lane::Lane;
-pub use order::Order;
-use places::Holding;
-use rooms::HeldBack;
-use rooms::Rooms;
+use priority_class::Lane;
+pub use ordering::Order;
+use shedding::Holding;
+use crate::workers::admission::HeldBack;
+use crate::workers::admission::Rooms;
 
 /// Every so many turns one goes to who has waited too long.
 pub const OVERDUE_TURN: u32 = 8;

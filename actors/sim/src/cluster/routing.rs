@@ -11,22 +11,22 @@ use std::time::Instant;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use starling_kv::hash::block_hashes;
-use starling_router::desk::Decision;
+use starling_router::core::decision::Decision;
 use starling_router::fallback::two_choices;
-use starling_router::queue::turns;
-use starling_router::queue::turns::Caches;
-use starling_router::queue::turns::Waits;
-use starling_router::slots::rank;
-use starling_router::slots::slot_of;
+use starling_router::core::dispatch;
+use starling_router::core::dispatch::Caches;
+use starling_router::core::dispatch::Waits;
+use starling_router::sharding::rendezvous::rank;
+use starling_router::sharding::rendezvous::slot_of;
 
 use super::Cluster;
 use super::Event;
 use super::Router;
 use super::Served;
 use super::alone_ms;
-use super::waiting::Known;
-use super::waiting::Waiter;
-use crate::setup::BLOCK;
+use super::shard::Known;
+use super::shard::Waiter;
+use crate::config::BLOCK;
 use crate::trace::mix;
 use crate::trace::write_tokens;
 
@@ -155,7 +155,7 @@ impl Cluster<'_> {
         let began = Instant::now();
         let known = Known(&self.index);
         let overlaps = known.overlaps(&waiter.hashes);
-        let decision = turns::decide(desk, &known, (waiter.ask(), Duration::ZERO), &overlaps, self.now);
+        let decision = dispatch::decide(desk, &known, (waiter.ask(), Duration::ZERO), &overlaps, self.now);
         self.run.deciding += began.elapsed();
         let Some(decision) = decision else { return false };
         self.granted(request, at, &decision);
@@ -196,7 +196,7 @@ impl Cluster<'_> {
         self.run.fallbacks += 1;
         let own = &self.gateways[self.live[request].gateway].own;
         let load = |(at, heard): (usize, &Option<_>)| {
-            let heard: Option<starling_router::fleet::Heard> = *heard;
+            let heard: Option<starling_router::workers::table::Heard> = *heard;
             own[at].max(heard.map_or(0, |heard| heard.running + heard.waiting))
         };
         let loads: Vec<u32> = self.heard.iter().enumerate().map(load).collect();

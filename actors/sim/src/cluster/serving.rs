@@ -12,7 +12,7 @@ use starling_protocol::decision::Outcome;
 use starling_protocol::load::LoadReport;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
-use starling_router::fleet::Heard;
+use starling_router::workers::table::Heard;
 
 use super::Cluster;
 use super::Event;

@@ -19,7 +19,7 @@ use crate::tree::NodeOptions;
 use crate::tree::WorkerRole;
 use starling_protocol::disagg::Role;
 use starling_protocol::generate::GenerateError;
-use starling_router::fleet::Slot;
+use starling_router::workers::table::Slot;
 use starling_router::policy::Part;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::Question;
