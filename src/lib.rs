@@ -300,10 +300,10 @@
 //!
 //! ## Leaving
 //!
-//! [`Mesh::leave`] refuses new calls as draining, which sends callers elsewhere; finishes what runs, for at most
+//! [`Mesh::leave`](starling_cluster::mesh::Mesh::leave) refuses new calls as draining, which sends callers elsewhere; finishes what runs, for at most
 //! [`LEAVE_MAX`]; delivers what was told; and says goodbye. A program that is killed instead is noticed: its streams
 //! break at once, its instances go when gossip has declared it down, and what it had started elsewhere ends.
-//! [`Mesh::failed`] resolves when the node cannot go on by itself.
+//! [`Mesh::failed`](starling_cluster::mesh::Mesh::failed) resolves when the node cannot go on by itself.
 //!
 //! ## Whole programs
 //!
@@ -312,8 +312,8 @@
 //!
 //! ## Below the types
 //!
-//! Frames of bytes instead of values: [`StreamHandler`] with [`Mesh::endpoints`] answers streams, [`Mesh::open`] opens
-//! one at a node in one incarnation, [`Mesh::publish`] and [`Mesh::snapshot`] are the directory.
+//! Frames of bytes instead of values: [`StreamHandler`] with [`Mesh::endpoints`](starling_cluster::mesh::Mesh::endpoints) answers streams, [`Mesh::open`](starling_cluster::mesh::Mesh::open) opens
+//! one at a node in one incarnation, [`Mesh::publish`](starling_cluster::mesh::Mesh::publish) and [`Mesh::snapshot`](starling_cluster::mesh::Mesh::snapshot) are the directory.
 //!
 //! # A whole node
 //!
@@ -358,49 +358,49 @@ pub use starling_cluster::discovery::Snapshot;
 pub use starling_cluster::mesh::ClusterError;
 pub use starling_cluster::mesh::Failed;
 pub use starling_cluster::mesh::LEAVE_MAX;
-pub use starling_cluster::mesh::Mesh;
-pub use starling_cluster::program::Actor;
-pub use starling_cluster::program::ActorEvent;
-pub use starling_cluster::program::ActorHandle;
-pub use starling_cluster::program::Answers;
-pub use starling_cluster::program::Below;
-pub use starling_cluster::program::CallError;
-pub use starling_cluster::program::CallInfo;
-pub use starling_cluster::program::Candidate;
-pub use starling_cluster::program::Client;
-pub use starling_cluster::program::Component;
-pub use starling_cluster::program::DirectoryFault;
-pub use starling_cluster::program::Duplex;
-pub use starling_cluster::program::Emitter;
-pub use starling_cluster::program::Endpoint;
-pub use starling_cluster::program::Group;
-pub use starling_cluster::program::GroupMember;
-pub use starling_cluster::program::InstanceEvent;
-pub use starling_cluster::program::InstanceId;
-pub use starling_cluster::program::InstanceView;
-pub use starling_cluster::program::InstanceWatch;
-pub use starling_cluster::program::JoinConfig;
-pub use starling_cluster::program::Lifetime;
-pub use starling_cluster::program::Monitor;
-pub use starling_cluster::program::Namespace;
-pub use starling_cluster::program::Opening;
-pub use starling_cluster::program::Operator;
-pub use starling_cluster::program::Picker;
-pub use starling_cluster::program::Pipeline;
-pub use starling_cluster::program::Receiver;
-pub use starling_cluster::program::RemoteActor;
-pub use starling_cluster::program::RequestFault;
-pub use starling_cluster::program::Sender;
-pub use starling_cluster::program::ServeError;
-pub use starling_cluster::program::ServedEndpoint;
-pub use starling_cluster::program::Service;
-pub use starling_cluster::program::SpawnError;
-pub use starling_cluster::program::SpawnOptions;
-pub use starling_cluster::program::StopReason;
-pub use starling_cluster::program::TellError;
-pub use starling_cluster::program::current_call;
-pub use starling_cluster::program::emit;
-pub use starling_cluster::program::service_fn;
+pub use starling_sdk::Mesh;
+pub use starling_sdk::Actor;
+pub use starling_sdk::ActorEvent;
+pub use starling_sdk::ActorHandle;
+pub use starling_sdk::Answers;
+pub use starling_sdk::Below;
+pub use starling_sdk::CallError;
+pub use starling_sdk::CallInfo;
+pub use starling_sdk::Candidate;
+pub use starling_sdk::Client;
+pub use starling_sdk::Component;
+pub use starling_sdk::DirectoryFault;
+pub use starling_sdk::Duplex;
+pub use starling_sdk::Emitter;
+pub use starling_sdk::Endpoint;
+pub use starling_sdk::Group;
+pub use starling_sdk::GroupMember;
+pub use starling_sdk::InstanceEvent;
+pub use starling_sdk::InstanceId;
+pub use starling_sdk::InstanceView;
+pub use starling_sdk::InstanceWatch;
+pub use starling_sdk::JoinConfig;
+pub use starling_sdk::Lifetime;
+pub use starling_sdk::Monitor;
+pub use starling_sdk::Namespace;
+pub use starling_sdk::Opening;
+pub use starling_sdk::Operator;
+pub use starling_sdk::Picker;
+pub use starling_sdk::Pipeline;
+pub use starling_sdk::Receiver;
+pub use starling_sdk::RemoteActor;
+pub use starling_sdk::RequestFault;
+pub use starling_sdk::Sender;
+pub use starling_sdk::ServeError;
+pub use starling_sdk::ServedEndpoint;
+pub use starling_sdk::Service;
+pub use starling_sdk::SpawnError;
+pub use starling_sdk::SpawnOptions;
+pub use starling_sdk::StopReason;
+pub use starling_sdk::TellError;
+pub use starling_sdk::current_call;
+pub use starling_sdk::emit;
+pub use starling_sdk::service_fn;
 pub use starling_cluster::security::ClusterKey;
 pub use starling_cluster::security::KeyError;
 pub use starling_cluster::security::KeyRing;

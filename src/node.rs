@@ -26,7 +26,7 @@ use starling_cluster::membership;
 use starling_cluster::membership::Seeds;
 use starling_cluster::mesh::ClusterError;
 use starling_cluster::mesh::Failed;
-use starling_cluster::mesh::Mesh;
+use starling_sdk::Mesh;
 use starling_cluster::security::KeyError;
 use starling_cluster::security::KeyRing;
 use starling_cluster::supervision::Policy;
@@ -305,7 +305,7 @@ async fn start_mesh(config: &Config, home: &Home, keys: KeyRing) -> Result<Mesh,
         // The mesh refuses such a seed by its name.
         (None, Err(_)) => towards(&[]),
     };
-    Mesh::start(ClusterConfig {
+    Mesh::join(ClusterConfig {
         name: home.name.clone(),
         bind,
         advertise: config.advertise,
@@ -346,7 +346,7 @@ async fn start_http(
 ) -> Result<Option<HttpServer>, StartError> {
     let Some(http) = config.http else { return Ok(None) };
     let api = config.roles.gateway;
-    let (client, of) = (cast.client().clone(), mesh.clone());
+    let (client, of) = (cast.client().clone(), starling_cluster::mesh::Mesh::clone(mesh));
     let backend: Arc<dyn Backend> = if api {
         Arc::new(ClusterBackend { client, mesh: of })
     } else {

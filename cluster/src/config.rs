@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use starling_ids::NameError;
 use starling_ids::NodeId;
 use thiserror::Error;
 
@@ -86,6 +87,45 @@ impl ConfigError {
 }
 
 impl ClusterConfig {
+    /// A program named `name`: any free port of the address that routes to the first seed, its boot counter under
+    /// `.starling/NAME` in the working folder.
+    pub fn program(name: &str, keys: impl Into<KeyRing>) -> Result<Self, NameError> {
+        Ok(Self {
+            name: NodeId::new(name)?,
+            bind: SocketAddr::from(([0, 0, 0, 0], 0)),
+            advertise: None,
+            seeds: Vec::new(),
+            data_dir: PathBuf::from(".starling").join(name),
+            keys: keys.into(),
+            roles: Vec::new(),
+            http: None,
+            labels: BTreeMap::new(),
+            software: "program".to_owned(),
+            timings: Timings::default(),
+        })
+    }
+
+    /// One more `host:port` to join through.
+    #[must_use]
+    pub fn seed(mut self, address: impl Into<String>) -> Self {
+        self.seeds.push(address.into());
+        self
+    }
+
+    /// Where it listens; port 0 takes any free one.
+    #[must_use]
+    pub fn bind(mut self, address: SocketAddr) -> Self {
+        self.bind = address;
+        self
+    }
+
+    /// Where its boot counter is kept.
+    #[must_use]
+    pub fn data_dir(mut self, folder: impl Into<PathBuf>) -> Self {
+        self.data_dir = folder.into();
+        self
+    }
+
     /// Checks everything that can be checked without the network.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let refuse = |field, rule: &str| Err(ConfigError { field, rule: rule.to_owned() });

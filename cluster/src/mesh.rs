@@ -9,13 +9,14 @@
 //!
 //! Children stop in reverse order, so a node falls silent in gossip while its links still carry what is left.
 
+mod extension;
 mod failed;
-mod program;
 mod start;
 
 #[cfg(test)]
 mod tests;
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,9 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 
 pub use self::failed::Failed;
-pub(crate) use self::program::WeakMesh;
+pub use self::extension::Extension;
+use self::extension::Extensions;
+pub use self::extension::WeakMesh;
 use self::start::Start;
 use crate::blobs::Blobs;
 use crate::blobs::Shelf;
@@ -54,8 +57,6 @@ use crate::membership::Seeds;
 use crate::membership::advertise;
 use crate::membership::bind_pair;
 use crate::membership::claim;
-use crate::program::Programs;
-use crate::program::install;
 use crate::security::KeyError;
 use crate::security::Keys;
 use crate::security::Tls;
@@ -110,6 +111,12 @@ pub enum ClusterError {
     Name(#[from] NameError),
 }
 
+impl From<Infallible> for ClusterError {
+    fn from(never: Infallible) -> Self {
+        match never {}
+    }
+}
+
 /// A running node. Cheap to clone. Dropping the last clone leaves it running: call [`Mesh::leave`].
 #[derive(Clone)]
 pub struct Mesh {
@@ -129,7 +136,7 @@ struct Inner {
     directory: DirectoryHandle,
     membership: MembershipHandle,
     view: watch::Receiver<Arc<MembershipView>>,
-    programs: Programs,
+    extensions: Extensions,
     shelf: Shelf,
     keys: KeyRoller,
 }
@@ -170,9 +177,8 @@ impl Mesh {
         let root = SupervisorHandle::root(ActorBook::default(), policy).await?;
         let start = Start { config, address, incarnation, tls, seeds, root: root.clone() };
         let started = start.run(listener, gossip).await;
-        match &started {
-            Ok(mesh) => install(mesh),
-            Err(_) => root.stop_all().await?,
+        if started.is_err() {
+            root.stop_all().await?;
         }
         started
     }
@@ -329,7 +335,7 @@ impl Mesh {
 
     /// The same with another limit for what runs; with zero nothing is waited for.
     pub async fn leave_within(&self, limit: Duration) {
-        self.inner.programs.drain(self, limit).await;
+        self.inner.extensions.before_leave(self, limit).await;
         if let Err(error) = self.inner.membership.leave().await {
             tracing::warn!(%error, "left without a goodbye in gossip");
         }

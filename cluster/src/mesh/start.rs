@@ -16,6 +16,7 @@ use super::CLUSTER;
 use super::ClusterError;
 use super::Inner;
 use super::Mesh;
+use super::extension::Extensions;
 use crate::blobs::BLOB_ENDPOINT;
 use crate::blobs::BlobDoor;
 use crate::blobs::Shelf;
@@ -44,7 +45,6 @@ use crate::membership::ask_by_session;
 use crate::membership::membership_child;
 use crate::membership::view_watch;
 use crate::membership::visits;
-use crate::program::Programs;
 use crate::security::Alpn;
 use crate::security::Tls;
 use crate::supervision::ChildSpec;
@@ -129,7 +129,7 @@ impl Start {
             directory,
             membership,
             view: watch,
-            programs: Programs::default(),
+            extensions: Extensions::default(),
             shelf,
             keys: roller,
         };

@@ -99,7 +99,7 @@ impl ActorStats {
     }
 
     /// Who it ends with besides its supervisor.
-    pub(crate) fn set_owner(&self, owner: &str) {
+    pub fn set_owner(&self, owner: &str) {
         self.owner.get_or_init(|| Arc::from(owner));
     }
 

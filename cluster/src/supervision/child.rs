@@ -80,7 +80,7 @@ pub fn child<A: Actor>(
 
 impl ChildSpec {
     /// Runs `reachable` after each start, when the child's handle leads to its new life and no earlier.
-    pub(crate) fn then(mut self, reachable: impl Fn() + Send + Sync + 'static) -> Self {
+    pub fn then(mut self, reachable: impl Fn() + Send + Sync + 'static) -> Self {
         let (start, reachable) = (self.start, Arc::new(reachable));
         self.start = Arc::new(move |supervisor| {
             let (starting, reachable) = (start(supervisor), reachable.clone());

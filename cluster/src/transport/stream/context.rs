@@ -74,12 +74,12 @@ impl Context {
     }
 
     /// When the time is over by this node's clock; `None` for subscriptions.
-    pub(crate) fn deadline(&self) -> Option<tokio::time::Instant> {
+    pub fn deadline(&self) -> Option<tokio::time::Instant> {
         if self.subscription { None } else { tokio::time::Instant::now().checked_add(self.time_left) }
     }
 
     /// How long an opener waits for accept or reject.
-    pub(crate) fn answer_within(&self) -> Duration {
+    pub fn answer_within(&self) -> Duration {
         self.time_left.min(STREAM_INACTIVITY)
     }
 }

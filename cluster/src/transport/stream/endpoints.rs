@@ -95,7 +95,7 @@ impl Endpoints {
     }
 
     /// Registers a handler under a name that is free; false when it is not.
-    pub(crate) fn claim(&self, name: EndpointName, handler: Arc<dyn StreamHandler>) -> bool {
+    pub fn claim(&self, name: EndpointName, handler: Arc<dyn StreamHandler>) -> bool {
         match self.write().entry(name) {
             std::collections::hash_map::Entry::Occupied(_) => false,
             std::collections::hash_map::Entry::Vacant(free) => {
