@@ -33,6 +33,20 @@ pub enum WorkerNews {
     Bucket(BucketPart),
 }
 
+impl WorkerNews {
+    /// Returns the worker that the event describes.
+    #[must_use]
+    pub fn worker(&self) -> &WorkerId {
+        match self {
+            Self::Inventory(part) => &part.worker,
+            Self::Events(batch) => &batch.worker,
+            Self::Load(report) => &report.worker,
+            Self::Digests(digests) => &digests.worker,
+            Self::Bucket(part) => &part.worker,
+        }
+    }
+}
+
 /// The body of a subscription; an empty one is the default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subscribe {

@@ -1,6 +1,6 @@
 //! What a worker that tells nothing of its blocks may hold: the prompts that were given to it, for a while.
 //!
-//! Kept by [`super::handle`], one for each such worker; what it names goes into the prefix index like events. A prompt's
+//! Kept by [`super::writer`], one for each such worker; what it names goes into the prefix index like events. A prompt's
 //! blocks are new again whenever they are used; the end of a prompt goes before its beginning, as in an engine's own cache.
 //! Pure: time is an argument. Bounds: the blocks of the worker's pool; those used longest ago make way.
 
@@ -51,6 +51,11 @@ impl Guesses {
             self.drop_if(due, hash, &mut gone);
         }
         gone
+    }
+
+    /// Returns a lower bound on the time at which the next block expires.
+    pub(super) fn next_expiry(&self) -> Option<Duration> {
+        self.order.front().map(|(expiry, _)| *expiry)
     }
 
     fn drop_if(&mut self, due: Duration, hash: BlockHash, gone: &mut Vec<BlockHash>) {

@@ -1,60 +1,52 @@
-//! Listens to every worker and keeps what a router node knows of them.
+//! The KV indexer actor: subscribes to every worker's events and maintains the prefix index for KV-aware routing.
 //!
-//! Parent: `router` supervisor. Children: none; one subscription task per worker belongs to its state.
-//! Mailbox: at most one pending "the directory changed", coalesced.
-//! Owns: the subscriptions. Writes [`handle::Knowledge`], which the shard reads without asking.
-//! Never: decides where a request goes.
-//! If it dies: its subscriptions end, the knowledge is cleared, the next life builds it from the workers' inventories;
-//! meanwhile the shard decides by its own book.
+//! The actor owns the subscriptions and is the only writer of the index; `IndexerMsg` lists its inputs. Readers use
+//! [`handle::Knowledge`] and never wait for the mailbox.
+//!
+//! A panic in the actor or one of its tasks restarts the actor, which clears the index and rebuilds it from worker
+//! snapshots. Tasks send only to the run that spawned them, so a new run never receives stale events.
 
 mod approx_index;
 pub mod handle;
+mod message;
+mod subscription;
+mod writer;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use ractor::Actor;
 use ractor::ActorProcessingErr;
 use ractor::ActorRef;
 use starling_cluster::supervision::FailureSignal;
-use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Opened;
-use starling_cluster::transport::stream::StreamError;
+use starling_cluster::transport::stream::StreamTx;
 use starling_ids::Incarnation;
-use starling_ids::RequestId;
 use starling_ids::WorkerId;
+use starling_protocol::worker_events::WorkerNews;
+use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::task::JoinSet;
 
 use crate::catalog::cache::View;
+use crate::handle_slot::Seated;
 use handle::Knowledge;
-use handle::Token;
-use handle::Unfit;
-use starling_protocol::endpoints;
-use starling_protocol::worker_events::BucketAsk;
-use starling_protocol::worker_events::Subscribe;
-use starling_protocol::worker_events::WorkerNews;
+use message::IndexerEnvelope;
+use message::IndexerMsg;
+use message::IndexerSender;
+use message::Token;
+use subscription::SubscriptionTask;
+use writer::IndexWriter;
 
 /// First wait before a subscription is tried again; doubled up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_millis(50);
 /// Longest wait between two tries.
 const RETRY_MAX: Duration = Duration::from_secs(1);
 
-/// A subscription stream that brings nothing for this long is given up: reports come every 200 ms.
-const SILENCE_LIMIT: Duration = Duration::from_secs(5);
-
-/// What an indexer is told.
-#[derive(Debug)]
-pub(crate) enum IndexerMsg {
-    /// The directory changed, or is read for the first time.
-    Directory,
-}
-
-impl ractor::Message for IndexerMsg {}
+/// Unhandled messages allowed per subscription. Small, so that a busy worker cannot delay the others.
+const SUBSCRIPTION_CAPACITY: usize = 8;
+/// Unhandled messages allowed from the router.
+const ROUTER_CAPACITY: usize = 1_024;
 
 /// What an indexer needs.
 #[derive(Clone)]
@@ -66,82 +58,105 @@ pub(crate) struct IndexerArgs {
 /// The actor.
 pub(crate) struct Indexer;
 
-/// What one life owns.
+/// State owned by one run of the actor.
 pub(crate) struct IndexerState {
     args: IndexerArgs,
-    following: HashMap<WorkerId, (Incarnation, AbortHandle)>,
-    /// The watcher of the directory and one subscription per worker; aborted with the state.
+    myself: ActorRef<IndexerEnvelope>,
+    writer: IndexWriter,
+    subscriptions: HashMap<WorkerId, Subscription>,
+    /// The catalog watcher and the subscription tasks, aborted on drop.
     tasks: JoinSet<()>,
-    signal: FailureSignal,
-    /// Whether a message about the directory waits.
-    told: Arc<AtomicBool>,
+    /// Rejected workers that have already been logged.
     warned: Vec<(WorkerId, String)>,
+    _router_sender: Seated<IndexerSender>,
+}
+
+/// The current subscription to one worker. Dropping it closes the stream.
+struct Subscription {
+    incarnation: Incarnation,
+    task: AbortHandle,
+    /// Carries resync requests; `None` until connected.
+    sender: Option<StreamTx>,
+    /// Delay before resubscribing if this subscription fails.
+    backoff: Duration,
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
 }
 
 impl Actor for Indexer {
-    type Msg = IndexerMsg;
+    type Msg = IndexerEnvelope;
     type State = IndexerState;
     type Arguments = IndexerArgs;
 
-    async fn pre_start(
-        &self,
-        myself: ActorRef<IndexerMsg>,
-        args: IndexerArgs,
-    ) -> Result<IndexerState, ActorProcessingErr> {
-        args.knowledge.clear();
-        let signal = FailureSignal::new(&myself);
-        let mut tasks = JoinSet::new();
-        let told = Arc::new(AtomicBool::new(false));
-        tasks.spawn(signal.monitor(watch_directory(args.view.clone(), told.clone(), myself)));
-        Ok(IndexerState { args, following: HashMap::new(), tasks, signal, told, warned: Vec::new() })
+    async fn pre_start(&self, myself: ActorRef<Self::Msg>, args: IndexerArgs) -> Result<IndexerState, ActorProcessingErr> {
+        let watcher = watch_catalog(args.view.watch(), IndexerSender::new(&myself, 1));
+        let mut state = IndexerState {
+            writer: IndexWriter::new(args.knowledge.clone()),
+            subscriptions: HashMap::new(),
+            tasks: JoinSet::new(),
+            warned: Vec::new(),
+            _router_sender: args.knowledge.indexer.sit(Arc::new(IndexerSender::new(&myself, ROUTER_CAPACITY))),
+            args,
+            myself,
+        };
+        state.spawn(watcher);
+        Ok(state)
     }
 
-    async fn handle(
-        &self,
-        _myself: ActorRef<IndexerMsg>,
-        message: IndexerMsg,
-        state: &mut IndexerState,
-    ) -> Result<(), ActorProcessingErr> {
-        match message {
-            IndexerMsg::Directory => {
-                state.told.store(false, Ordering::SeqCst);
-                state.read_directory();
-                Ok(())
+    async fn handle(&self, _myself: ActorRef<Self::Msg>, envelope: IndexerEnvelope, state: &mut IndexerState) -> Result<(), ActorProcessingErr> {
+        match envelope.message {
+            IndexerMsg::CatalogChanged => state.reconcile_subscriptions(),
+            IndexerMsg::Connected { worker, token, sender } => {
+                if state.writer.connected(&worker, token).is_ok()
+                    && let Some(subscription) = state.subscriptions.get_mut(&worker)
+                {
+                    subscription.sender = Some(sender);
+                }
             }
+            IndexerMsg::Event { worker, token, event } => state.apply_event(&worker, token, *event),
+            IndexerMsg::Disconnected { worker, token, reason } => state.resubscribe(&worker, token, &reason),
+            IndexerMsg::PromptRouted { worker, incarnation, hashes, capacity_blocks } => {
+                state.writer.gave(&worker, incarnation, hashes, capacity_blocks);
+            }
+            IndexerMsg::ExpireApproximate => {
+                let now = state.args.knowledge.now();
+                for worker in state.subscriptions.keys() {
+                    state.writer.expire_guesses(worker, now);
+                }
+            }
+            #[cfg(test)]
+            IndexerMsg::InjectTaskPanic => drop(state.spawn(async { panic!("injected") })),
         }
+        drop(envelope.permit);
+        Ok(())
     }
 }
 
 impl IndexerState {
-    /// Follows workers that are new or live anew, forgets those that are gone.
-    fn read_directory(&mut self) {
-        while self.tasks.try_join_next().is_some() {}
+    /// Subscribes to new and restarted workers and removes those that left the catalog.
+    fn reconcile_subscriptions(&mut self) {
         let catalog = self.args.view.catalog();
-        let wanted: HashMap<&WorkerId, Incarnation> =
-            catalog.workers().map(|(_, worker)| (&worker.id, worker.incarnation)).collect();
-        let knowledge = &self.args.knowledge;
-        self.following.retain(|worker, (incarnation, task)| {
-            // One that is only out of reach goes on where it was: links come back within seconds, or gossip says that it is dead.
-            let cut_off = || catalog.cut_off.contains(&(worker.clone(), *incarnation));
-            let stays = wanted.get(worker) == Some(incarnation) || cut_off();
-            if !stays {
-                task.abort();
-                knowledge.forget(worker);
+        let routable: HashMap<_, _> = catalog.workers().map(|(_, worker)| (&worker.id, worker)).collect();
+        self.subscriptions.retain(|id, subscription| {
+            // An unreachable worker keeps its blocks: within seconds it either reconnects or is declared dead.
+            let keep = routable.get(id).is_some_and(|worker| worker.incarnation == subscription.incarnation)
+                || catalog.cut_off.contains(&(id.clone(), subscription.incarnation));
+            if !keep {
+                self.writer.forget(id);
             }
-            stays
+            keep
         });
-        for (worker, incarnation) in wanted {
-            if self.following.contains_key(worker) {
+        for (id, worker) in routable {
+            if self.subscriptions.contains_key(id) {
                 continue;
             }
-            let silent = catalog.workers().any(|(_, known)| known.id == *worker && known.silent());
-            match knowledge.follow_as(worker, incarnation, silent) {
-                Ok(token) => {
-                    let target = Target { worker: worker.clone(), incarnation, token };
-                    let task = self.tasks.spawn(self.signal.monitor(subscribe_for_ever(self.args.clone(), target)));
-                    self.following.insert(worker.clone(), (incarnation, task));
-                }
-                Err(error) => tracing::warn!(%worker, %error, "worker is not indexed"),
+            match self.writer.follow_as(id, worker.incarnation, worker.silent()) {
+                Ok(token) => self.subscribe(id, worker.incarnation, token, Duration::ZERO),
+                Err(error) => tracing::warn!(worker = %id, %error, "worker is not indexed"),
             }
         }
         if self.warned != catalog.refused {
@@ -151,132 +166,59 @@ impl IndexerState {
             self.warned.clone_from(&catalog.refused);
         }
     }
-}
 
-/// Tells the actor of changes, one message at a time however many there are.
-async fn watch_directory(view: Arc<View>, told: Arc<AtomicBool>, actor: ActorRef<IndexerMsg>) {
-    let mut changes = view.watch();
-    loop {
-        if !told.swap(true, Ordering::SeqCst) && actor.send_message(IndexerMsg::Directory).is_err() {
-            return;
-        }
-        if changes.changed().await.is_err() {
-            return;
-        }
-    }
-}
-
-struct Target {
-    worker: WorkerId,
-    incarnation: Incarnation,
-    token: Token,
-}
-
-/// Subscribes, and again whenever the stream ends, until the task is aborted or replaced.
-async fn subscribe_for_ever(args: IndexerArgs, target: Target) {
-    let Target { worker, token, .. } = &target;
-    let mut wait = RETRY_MIN;
-    loop {
-        match subscribe_once(&args, &target).await {
-            Ended::Replaced => return,
-            Ended::Heard(reason) => {
-                wait = RETRY_MIN;
-                tracing::debug!(%worker, reason, "event stream ended");
-            }
-            Ended::Unheard(reason) => tracing::debug!(%worker, reason, "no event stream"),
-        }
-        if args.knowledge.connected(worker, *token, false).is_err() {
-            return;
-        }
-        tokio::time::sleep(wait).await;
-        wait = (wait * 2).min(RETRY_MAX);
-    }
-}
-
-/// How a subscription ended.
-enum Ended {
-    Replaced,
-    /// After at least one frame.
-    Heard(String),
-    /// Before any.
-    Unheard(String),
-}
-
-async fn subscribe_once(args: &IndexerArgs, target: &Target) -> Ended {
-    let endpoint = endpoints::worker_events(target.worker.index);
-    let context = Context::subscription(RequestId::default());
-    let from = args.knowledge.read_up_to(&target.worker, target.token);
-    let body = rmp_serde::to_vec(&Subscribe { digests: true, from }).map(Bytes::from).unwrap_or_default();
-    let opened = args.view.mesh().open(&target.worker.node, target.incarnation, &endpoint, context, body);
-    let Opened { mut rx, tx, .. } = match tokio::time::timeout(SILENCE_LIMIT, opened).await {
-        Ok(Ok(opened)) => opened,
-        Ok(Err(error)) => return Ended::Unheard(error.to_string()),
-        Err(_) => return Ended::Unheard(StreamError::Deadline.to_string()),
-    };
-    rx.set_inactivity(Some(SILENCE_LIMIT));
-    if args.knowledge.connected(&target.worker, target.token, true).is_err() {
-        return Ended::Replaced;
-    }
-    let mut heard = false;
-    loop {
-        let reason = match rx.recv().await {
-            Some(Ok(frame)) => match take(&args.knowledge, target, &frame) {
-                Ok(ask) => {
-                    heard = true;
-                    if let Some(bytes) = ask.and_then(|ask| rmp_serde::to_vec(&ask).ok()) {
-                        // No credit: the next digests differ as well.
-                        tx.try_send(bytes.into()).ok();
-                    }
-                    continue;
+    fn apply_event(&mut self, worker: &WorkerId, token: Token, event: WorkerNews) {
+        let Some(subscription) = self.subscriptions.get_mut(worker) else { return };
+        match self.writer.apply(worker, token, event) {
+            Ok(resync) => {
+                subscription.backoff = RETRY_MIN;
+                if let Some(request) = resync
+                    && let Some(sender) = &subscription.sender
+                    && let Ok(bytes) = rmp_serde::to_vec(&request)
+                {
+                    // If the stream has no send credit, the next digests trigger the same request.
+                    sender.try_send(bytes.into()).ok();
                 }
-                Err(Refusal::Unfit(Unfit::Replaced)) => return Ended::Replaced,
-                Err(refusal) => refusal.to_string(),
-            },
-            Some(Err(error)) => error.to_string(),
-            None => "the worker ended it".to_owned(),
+            }
+            Err(error) => self.resubscribe(worker, token, &error.to_string()),
+        }
+    }
+
+    /// Replaces the subscription identified by `token`. Does nothing if it has already been replaced.
+    fn resubscribe(&mut self, worker: &WorkerId, token: Token, reason: &str) {
+        if let Ok(next_token) = self.writer.disconnect(worker, token)
+            && let Some(failed) = self.subscriptions.remove(worker)
+        {
+            tracing::debug!(%worker, reason, "worker event stream failed; resubscribing");
+            self.subscribe(worker, failed.incarnation, next_token, failed.backoff);
+        }
+    }
+
+    fn subscribe(&mut self, worker: &WorkerId, incarnation: Incarnation, token: Token, delay: Duration) {
+        let task = SubscriptionTask {
+            mesh: self.args.view.mesh().clone(),
+            indexer: IndexerSender::new(&self.myself, SUBSCRIPTION_CAPACITY),
+            worker: worker.clone(),
+            incarnation,
+            token,
+            resume_from: self.writer.read_up_to(worker, token),
         };
-        return if heard { Ended::Heard(reason) } else { Ended::Unheard(reason) };
+        let task = self.spawn(task.run(delay));
+        let backoff = (delay * 2).clamp(RETRY_MIN, RETRY_MAX);
+        self.subscriptions.insert(worker.clone(), Subscription { incarnation, task, sender: None, backoff });
+    }
+
+    /// Spawns a task whose panic restarts the actor, and reaps finished tasks.
+    fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        while self.tasks.try_join_next().is_some() {}
+        self.tasks.spawn(FailureSignal::new(&self.myself).monitor(task))
     }
 }
 
-/// Why a frame ends its subscription.
-#[derive(Debug, thiserror::Error)]
-enum Refusal {
-    #[error("a frame cannot be read: {0}")]
-    Unreadable(#[from] rmp_serde::decode::Error),
-    #[error("news of {0} on another worker's stream")]
-    Stranger(WorkerId),
-    #[error(transparent)]
-    Unfit(#[from] Unfit),
-}
-
-/// Takes a frame in; what to ask the worker about it, if anything.
-fn take(knowledge: &Knowledge, target: &Target, frame: &[u8]) -> Result<Option<BucketAsk>, Refusal> {
-    // The shard also writes to the index. Propagating its panic restarts the indexer, which rebuilds the index.
-    assert!(!knowledge.is_poisoned(), "a panic poisoned the prefix index");
-    let (worker, token) = (&target.worker, target.token);
-    let own = |of: &WorkerId| if of == worker { Ok(()) } else { Err(Refusal::Stranger(of.clone())) };
-    match rmp_serde::from_slice(frame)? {
-        WorkerNews::Inventory(part) => {
-            own(&part.worker)?;
-            knowledge.inventory(worker, token, part)?;
-        }
-        WorkerNews::Events(batch) => {
-            own(&batch.worker)?;
-            knowledge.events(worker, token, batch)?;
-        }
-        WorkerNews::Load(report) => {
-            own(&report.worker)?;
-            knowledge.load(worker, token, report)?;
-        }
-        WorkerNews::Digests(told) => {
-            own(&told.worker)?;
-            return Ok(knowledge.digests(worker, token, &told)?);
-        }
-        WorkerNews::Bucket(part) => {
-            own(&part.worker)?;
-            knowledge.bucket(worker, token, part)?;
-        }
+/// Notifies the indexer at startup and after catalog changes. Changes coalesce while a notification is pending.
+async fn watch_catalog(mut changes: watch::Receiver<u64>, indexer: IndexerSender) {
+    changes.mark_changed();
+    while changes.changed().await.is_ok() {
+        indexer.send(IndexerMsg::CatalogChanged).await;
     }
-    Ok(None)
 }

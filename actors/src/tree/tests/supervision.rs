@@ -95,8 +95,7 @@ async fn subscription_task_panic_restarts_the_indexer_and_rebuilds_the_index() {
     let rig = Rig::ready("indexer-task", TestModel::new(), 1).await;
     rig.complete(spec(prompt(1, 64), 1)).await.unwrap();
     eventually("the prompt is indexed", || rig.node.indexed_blocks() == 4).await;
-    // The subscription task panics on its next frame.
-    rig.node.shard.as_ref().unwrap().knowledge.poison();
+    rig.node.shard.as_ref().unwrap().knowledge.inject_task_panic();
     eventually("the indexer restarts", || rig.restarts("router/indexer") == 1).await;
     rig.complete(spec(prompt(2, 64), 1)).await.unwrap();
     eventually("both prompts are indexed", || rig.node.indexed_blocks() == 8).await;
