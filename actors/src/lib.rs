@@ -1,9 +1,10 @@
-//! The cast: one actor a file, and the pure decisions they take.
+//! The actors that serve inference requests, and the client that submits requests to them.
 //!
-//! The actors are [`worker`], [`indexer`], [`router_shard`] and [`planner`]; [`tree`] builds them. What they exchange is in
-//! [`generate`] (a request) and [`report`] (a worker about itself), under the endpoints of [`names`]. What they
-//! decide is in [`route`], in [`plan`] and in the engine crate, without I/O and without a clock. [`client`] is how everybody else
-//! asks for tokens.
+//! - [`worker`] runs an engine, and [`transfer`] moves KV blocks between workers.
+//! - [`indexer`] tracks which workers cache which prefixes, and [`router`] uses that index to select a worker.
+//! - [`planner`] makes autoscaling decisions, and [`rate_limit`] enforces per-tenant token limits.
+//! - [`client`] routes a request, streams its output and handles failover and migration.
+//! - [`catalog`] lists the models and workers in the cluster.
 #![forbid(unsafe_code)]
 
 pub mod catalog;

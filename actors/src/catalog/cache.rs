@@ -26,6 +26,10 @@ use super::model_cards::Cards;
 use starling_router::catalog::Catalog;
 use starling_router::recent_models::RecentModels;
 
+/// How long a request waits for a model whose workers serve and cannot be reached this moment. Links are dialled again within
+/// this time, and gossip declares the dead.
+pub(crate) const REACH_WAIT: Duration = Duration::from_secs(5);
+
 /// Cards being fetched at one time.
 const FETCHES_MAX: usize = 32;
 /// Longest fetch of a card; then it is asked for again.

@@ -22,15 +22,15 @@ use tokio::time::Instant;
 use tokio::time::timeout;
 use tokio::time::timeout_at;
 
-use super::Inner;
-use super::REACH_WAIT;
+use super::state::Inner;
+use crate::catalog::cache::REACH_WAIT;
 use super::error_classification::Tries;
 use super::error_classification::is_fault;
 use super::route_request::Hashing;
 use super::routing::Hold;
 use super::routing::Routed;
 use super::routing::route;
-use super::response_stream::Leg;
+use super::attempt::Leg;
 use starling_protocol::constraints::REVISION;
 use starling_protocol::decision_trace::Slip;
 use starling_protocol::disagg::KvSource;
@@ -97,7 +97,8 @@ struct Sent<'a> {
 impl Journey {
     pub(super) fn new(
         inner: Arc<Inner>,
-        (ask, hashing): (RouteRequest, Hashing),
+        ask: RouteRequest,
+        hashing: Hashing,
         spec: GenerateSpec,
         context: Context,
         deadline: Instant,

@@ -11,10 +11,10 @@ use tokio::time::Instant;
 use tokio::time::timeout_at;
 use twox_hash::XxHash3_64;
 
-use super::Call;
-use super::GenerateStream;
-use super::Inner;
-use super::REACH_WAIT;
+use super::request::Call;
+use super::response_stream::GenerateStream;
+use super::state::Inner;
+use crate::catalog::cache::REACH_WAIT;
 use super::budget::pay;
 use super::dispatcher::Journey;
 use super::route_request::Hashing;
@@ -40,7 +40,7 @@ pub(super) async fn generate(inner: &Arc<Inner>, mut call: Call) -> Result<Gener
     context.baggage = call.baggage;
     context.tenant = call.tenant;
     context.priority = call.priority;
-    let mut journey = Journey::new(inner.clone(), (ask, hashing), call.spec, context, deadline);
+    let mut journey = Journey::new(inner.clone(), ask, hashing, call.spec, context, deadline);
     journey.slip = call.slip;
     let (opened, routed) = journey.begin().await?;
     Ok(GenerateStream::new(opened, routed, journey).metered(charge))

@@ -14,7 +14,7 @@ use starling_metrics::Metric;
 use tokio::time::timeout;
 
 use super::dispatcher::Journey;
-use super::response_stream::Leg;
+use super::attempt::Leg;
 use starling_protocol::generate::Moves;
 use starling_protocol::generate::Said;
 use starling_protocol::generate::WayNote;

@@ -4,6 +4,9 @@
 //! others. Never: holds text, HTTP or a KV block. What a request holds (its reservation, its worker stream, its
 //! count) lies in its [`GenerateStream`] and goes with it.
 
+mod attempt;
+mod request;
+mod state;
 pub(crate) mod budget;
 mod tokenizer_cache;
 mod failure_tracker;
@@ -16,85 +19,31 @@ mod route_request;
 mod routing;
 mod response_stream;
 
-use starling_protocol::generate::BatchPart;
+use crate::catalog::cache::REACH_WAIT;
+pub use request::Call;
+use state::Inner;
 use std::sync::Arc;
-use std::time::Duration;
 
 use starling_ids::ModelId;
-use starling_ids::RequestId;
-use starling_ids::baggage::Baggage;
 use starling_protocol::model::ModelCard;
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::time::Instant;
 
 use crate::indexer::handle::Knowledge;
 use crate::catalog::cache::View;
-use budget::Budgets;
 use tokenizer_cache::Bundles;
 use failure_tracker::Failures;
 use local_load::OwnLoad;
-use starling_protocol::constraints::Wishes;
-use starling_protocol::decision_trace::Slip;
 use starling_protocol::generate::GenerateError;
-use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::ServedModel;
 use starling_protocol::rate_limit::Standing;
 use starling_router::catalog::Catalog;
 pub use response_stream::GenerateStream;
 
-/// How long a shard in whose queue a request waits may say nothing.
-pub(crate) const SIGN_MAX: Duration = Duration::from_secs(5);
-
-/// How long a request waits for a model whose workers serve and cannot be reached this moment. Links are dialled again within
-/// this time, and gossip declares the dead.
-pub const REACH_WAIT: Duration = Duration::from_secs(5);
-
-/// One prompt to complete.
-#[derive(Debug, Clone)]
-pub struct Call {
-    /// The client request; several prompts of one request share it.
-    pub request: RequestId,
-    /// What is asked for.
-    pub spec: GenerateSpec,
-    /// This call's position and scheduling class within its batch.
-    pub part: BatchPart,
-    /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
-    pub time_left: Duration,
-    /// W3C `traceparent`, when the client sent one.
-    pub trace_parent: Option<String>,
-    /// What the client wants everybody below to know.
-    pub baggage: Baggage,
-    /// Whose request.
-    pub tenant: String,
-    /// Lower runs first.
-    pub priority: i32,
-    /// Its tenant's part beside other tenants, 1 to 1,000; 0 is read as 1.
-    pub weight: u32,
-    /// Tokens per minute that its tenant may spend in the whole cluster; 0 without a bound.
-    pub budget: u64,
-    /// What keeps requests together on one worker, for policies that look at it.
-    pub session: Option<String>,
-    /// What the client asks of the choice of worker itself.
-    pub wishes: Wishes,
-    /// Where the decisions are written down, for one who wants to know them.
-    pub slip: Option<Slip>,
-}
-
 /// The cluster as a client sees it. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ClusterClient {
     inner: Arc<Inner>,
-}
-
-#[derive(Debug)]
-struct Inner {
-    view: Arc<View>,
-    /// What this node's indexer knows, when it has one; helps decide while no shard answers.
-    knowledge: Option<Arc<Knowledge>>,
-    bundles: Bundles,
-    own: OwnLoad,
-    failures: Failures,
-    budgets: Arc<Budgets>,
 }
 
 impl ClusterClient {
@@ -142,7 +91,7 @@ impl ClusterClient {
         self.inner.view.catalog().parts_of(model)
     }
 
-    /// Waits for a model that cannot be asked for now but in a moment, at most [`REACH_WAIT`]. Resolves at once when it can be, or
+    /// Waits for a model that cannot be asked for now but in a moment, at most 5 s. Resolves at once when it can be, or
     /// when nobody serves it.
     pub async fn reach(&self, model: &ModelId) {
         self.inner.view.reach(model, Instant::now() + REACH_WAIT).await;

@@ -4,6 +4,7 @@
 //! end. A worker that is lost mid-answer is replaced; the frames go on where they stopped. One that asks its client to leave
 //! is left when another one has taken over. Never: ends without saying why.
 
+use super::attempt::Leg;
 use std::pin::Pin;
 use std::task::Context;
 use std::task::Poll;
@@ -16,8 +17,6 @@ use futures::stream::BoxStream;
 use starling_cluster::transport::stream::FaultKind;
 use starling_cluster::transport::stream::Opened;
 use starling_cluster::transport::stream::StreamError;
-use starling_cluster::transport::stream::StreamRx;
-use starling_ids::AttemptId;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 use starling_metrics::Metric;
@@ -92,28 +91,6 @@ impl GenerateStream {
             Some(charge) => Self { frames: charge.meter(self.frames), ..self },
             None => self,
         }
-    }
-}
-
-/// The part of the way that one worker goes.
-pub(super) struct Leg {
-    pub(super) rx: StreamRx,
-    pub(super) worker: WorkerId,
-    pub(super) incarnation: Incarnation,
-    /// Which attempt of the request it is.
-    pub(super) attempt: AttemptId,
-    hold: Option<Hold>,
-    /// Its first token came.
-    spoke: bool,
-}
-
-impl Leg {
-    pub(super) fn new(opened: Opened, routed: Routed, attempt: AttemptId) -> Self {
-        let Opened { tx, rx, .. } = opened;
-        // The request was in the first body; nothing more is sent.
-        tx.end();
-        let Routed { worker, incarnation, hold, .. } = routed;
-        Self { rx, worker, incarnation, attempt, hold: Some(hold), spoke: false }
     }
 }
 

@@ -9,7 +9,7 @@ use starling_kv::hash::block_hashes;
 use starling_protocol::model::ModelCard;
 use starling_protocol::model::ModelVersion;
 
-use super::Call;
+use super::request::Call;
 use starling_protocol::constraints::Wishes;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::VersionedModel;

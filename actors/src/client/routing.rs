@@ -19,8 +19,7 @@ use starling_ids::WorkerId;
 use starling_metrics::Metric;
 use tokio::time::timeout;
 
-use super::Inner;
-use super::SIGN_MAX;
+use super::state::Inner;
 use super::error_classification::Tries;
 use super::local_load::OwnGuard;
 use crate::indexer::handle::WorkerStatus;
@@ -41,6 +40,9 @@ use starling_router::sharding::rendezvous::slot_of;
 
 /// Longest wait for a shard; a decision takes microseconds, so this is a dead or frozen node.
 const SHARD_MAX: Duration = Duration::from_millis(1_500);
+
+/// How long a shard in whose queue a request waits may say nothing.
+const SIGN_MAX: Duration = Duration::from_secs(5);
 
 /// Shards asked before this client decides by itself.
 const SHARDS_TRIED: usize = 2;
@@ -178,7 +180,7 @@ async fn ask_shards(inner: &Inner, ask: &RouteRequest, context: &Context) -> Ask
     };
     for shard in shards.iter().take(SHARDS_TRIED) {
         let mut waited = false;
-        match ask_shard(inner, shard, (ask, context), &mut waited).await {
+        match ask_shard(inner, shard, ask, context, &mut waited).await {
             Ok((reply, line)) => return Asked::Routed(Box::new(routed(inner, reply, Some(line)))),
             Err(StreamError::Rejected(fault) | StreamError::Failed(fault)) if last_word(&fault) => {
                 return Asked::Refused(fault);
@@ -197,7 +199,8 @@ async fn ask_shards(inner: &Inner, ask: &RouteRequest, context: &Context) -> Ask
 async fn ask_shard(
     inner: &Inner,
     shard: &NodeId,
-    (ask, context): (&RouteRequest, &Context),
+    ask: &RouteRequest,
+    context: &Context,
     waited: &mut bool,
 ) -> Result<(RouteReply, Line), StreamError> {
     let mesh = inner.view.mesh();

@@ -13,7 +13,7 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use super::REACH_WAIT;
+use crate::catalog::cache::REACH_WAIT;
 use crate::catalog::cache::View;
 use starling_protocol::generate::GenerateError;
 use starling_router::catalog::CatalogModel;

@@ -1,0 +1,20 @@
+//! State shared by all requests of one client.
+
+use std::sync::Arc;
+use crate::indexer::handle::Knowledge;
+use crate::catalog::cache::View;
+use super::budget::Budgets;
+use super::tokenizer_cache::Bundles;
+use super::failure_tracker::Failures;
+use super::local_load::OwnLoad;
+
+#[derive(Debug)]
+pub(super) struct Inner {
+    pub(super) view: Arc<View>,
+    /// What this node's indexer knows, when it has one; helps decide while no shard answers.
+    pub(super) knowledge: Option<Arc<Knowledge>>,
+    pub(super) bundles: Bundles,
+    pub(super) own: OwnLoad,
+    pub(super) failures: Failures,
+    pub(super) budgets: Arc<Budgets>,
+}
