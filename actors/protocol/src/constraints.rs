@@ -1,7 +1,6 @@
-//! What a client may ask of the choice itself: a worker, labels, taints that it bears, a receipt.
+//! Per-request routing constraints: a pinned worker, label selectors, taint tolerations, revision and LoRA adapter.
 //!
-//! Filled in by the gateway from request headers, carried in the question to the shard, looked at by the filters of
-//! [`starling_router::policy`]. Pure. Bounds: a selector has at most [`TERMS_MAX`] terms and [`SELECTOR_BYTES_MAX`] bytes.
+//! A selector is limited to [`TERMS_MAX`] terms and [`SELECTOR_BYTES_MAX`] bytes.
 
 use std::collections::BTreeMap;
 

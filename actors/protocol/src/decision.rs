@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! The record of a routing decision: candidate scores, the selected worker and the request's measured outcome.
 
 use crate::disagg::KvSource;
 use crate::load::TierRates;

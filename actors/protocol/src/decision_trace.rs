@@ -1,7 +1,4 @@
-//! Receipts of one request on their way to whoever asked for them.
-//!
-//! Made by the asker, filled in by the request's stream: one receipt for each worker that took it, the last with what came of
-//! it. Bounds: one receipt for each worker that a request may be given.
+//! Collects the routing decisions of one request, one per worker that accepted it. Local to a process.
 
 use std::sync::Arc;
 use std::sync::Mutex;

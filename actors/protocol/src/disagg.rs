@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Disaggregated prefill and decode: worker roles, KV transfer cost and the remote source of KV blocks.
 
 use serde::Deserialize;
 use serde::Serialize;

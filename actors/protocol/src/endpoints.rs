@@ -1,4 +1,4 @@
-//! The endpoint names under which the cast is found, in one place.
+//! Names of the stream endpoints and control operations that the actors serve.
 
 use starling_ids::EndpointName;
 

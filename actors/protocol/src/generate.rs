@@ -1,6 +1,4 @@
-//! The words about one request: what a gateway asks of the cluster and what comes back.
-//!
-//! These cross nodes as MessagePack. Fields are only ever appended, each with a default.
+//! Generation requests, streamed output frames, migration events and errors.
 
 use crate::disagg::KvSource;
 use std::time::Duration;

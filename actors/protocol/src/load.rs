@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Worker load reports: queue depth, KV cache usage and measured throughput.
 
 use crate::disagg::KvLink;
 use serde::Deserialize;
@@ -114,5 +114,38 @@ impl LoadReport {
             || (sequences(self) == 0) != (sequences(told) == 0)
             || sequences(self).abs_diff(sequences(told)) * 4 > sequences(told)
             || tokens * 4 > told.load.prefill_tokens.max(256)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_ids::NodeId;
+
+    use super::*;
+
+    fn report(running: u32, prefill_tokens: u64) -> LoadReport {
+        LoadReport {
+            worker: WorkerId { node: NodeId::new("n").expect("name"), index: 0 },
+            incarnation: Incarnation(1),
+            draining: false,
+            load: EngineLoad { running, prefill_tokens, ..EngineLoad::default() },
+            rates: None,
+            turn_age_ms: 0,
+            admitted: 0,
+            link: KvLink::default(),
+            tiers: None,
+        }
+    }
+
+    #[test]
+    fn a_small_change_waits_and_a_large_one_does_not() {
+        assert!(!report(0, 0).differs_much(&report(0, 0)));
+        assert!(report(1, 0).differs_much(&report(0, 0)));
+        assert!(report(0, 0).differs_much(&report(1, 0)));
+        assert!(!report(9, 0).differs_much(&report(8, 0)));
+        assert!(report(12, 0).differs_much(&report(8, 0)));
+        assert!(!report(8, 1_030).differs_much(&report(8, 1_000)));
+        assert!(report(8, 2_000).differs_much(&report(8, 1_000)));
+        assert!(LoadReport { draining: true, ..report(1, 0) }.differs_much(&report(1, 0)));
     }
 }

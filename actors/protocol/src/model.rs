@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Model cards, engine limits and capabilities, and the content hash that identifies a model version.
 
 use serde::Deserialize;
 use serde::Serialize;

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! The status of a tenant's token rate limit.
 
 use std::time::Duration;
 

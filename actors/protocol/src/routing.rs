@@ -1,4 +1,7 @@
-//! TODO: describe this module.
+//! Messages on the stream between a client and a router shard.
+//!
+//! The client sends a [`RouteRequest`], receives a [`RouteReply`] and reports progress with [`RouteNote`]s. The open
+//! stream reserves capacity on the selected worker; closing it releases the reservation.
 
 use crate::constraints::Wishes;
 use crate::decision::Outcome;

@@ -1,6 +1,4 @@
-//! The words of a worker about itself: its blocks and its load, as routers hear them.
-//!
-//! These cross nodes as MessagePack. Fields are only ever appended, each with a default.
+//! A worker's event stream: KV cache snapshots, incremental KV events, anti-entropy digests and load reports.
 
 use crate::load::LoadReport;
 use serde::Deserialize;
@@ -133,37 +131,9 @@ pub struct InventoryPart {
 
 #[cfg(test)]
 mod tests {
-    use crate::disagg::KvLink;
-    use crate::load::EngineLoad;
     use starling_ids::NodeId;
 
     use super::*;
-
-    fn report(running: u32, prefill_tokens: u64) -> LoadReport {
-        LoadReport {
-            worker: WorkerId { node: NodeId::new("n").expect("name"), index: 0 },
-            incarnation: Incarnation(1),
-            draining: false,
-            load: EngineLoad { running, prefill_tokens, ..EngineLoad::default() },
-            rates: None,
-            turn_age_ms: 0,
-            admitted: 0,
-            link: KvLink::default(),
-            tiers: None,
-        }
-    }
-
-    #[test]
-    fn a_small_change_waits_and_a_large_one_does_not() {
-        assert!(!report(0, 0).differs_much(&report(0, 0)));
-        assert!(report(1, 0).differs_much(&report(0, 0)));
-        assert!(report(0, 0).differs_much(&report(1, 0)));
-        assert!(!report(9, 0).differs_much(&report(8, 0)));
-        assert!(report(12, 0).differs_much(&report(8, 0)));
-        assert!(!report(8, 1_030).differs_much(&report(8, 1_000)));
-        assert!(report(8, 2_000).differs_much(&report(8, 1_000)));
-        assert!(LoadReport { draining: true, ..report(1, 0) }.differs_much(&report(1, 0)));
-    }
 
     #[test]
     fn a_part_of_an_inventory_fits_a_frame() {

@@ -3,7 +3,7 @@
 use serde_json::Value;
 use starling_ids::TokenId;
 use starling_protocol::structured_output::Guide;
-use starling_protocol::tokenizer::Drawing;
+use starling_protocol::sampling::Drawing;
 
 use crate::RequestLimits;
 use crate::caller::PRIORITY_MAX;

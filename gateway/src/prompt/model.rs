@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::OnceLock;
 
 use starling_ids::TokenId;
-use starling_protocol::tokenizer::Drawing;
+use starling_protocol::sampling::Drawing;
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizers::Tokenizer;
 

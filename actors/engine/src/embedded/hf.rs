@@ -27,7 +27,7 @@ use super::repack::Source;
 use super::weights::Part;
 use super::weights::Tensors;
 use crate::loader::LoadError;
-use starling_protocol::tokenizer::Drawing;
+use starling_protocol::sampling::Drawing;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 /// One tensor of one file.

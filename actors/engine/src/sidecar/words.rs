@@ -6,7 +6,7 @@
 use starling_ids::TokenId;
 use tokenizers::Tokenizer;
 
-use starling_protocol::tokenizer::Drawing;
+use starling_protocol::sampling::Drawing;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 /// A text that every tokenizer cuts into several tokens; asked of the server to see that it has the same tokenizer.

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Structured output constraints, with the size and complexity checks that run before grammar compilation.
 
 pub(crate) mod complexity;
 

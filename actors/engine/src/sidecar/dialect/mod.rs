@@ -25,7 +25,7 @@ use super::words::Words;
 use crate::contract::SequenceFault;
 use crate::contract::SequenceRequest;
 use starling_protocol::sampling::SampledToken;
-use starling_protocol::tokenizer::Drawing;
+use starling_protocol::sampling::Drawing;
 
 /// One HTTP call.
 #[derive(Debug, Clone, PartialEq)]
