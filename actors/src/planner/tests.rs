@@ -77,7 +77,7 @@ async fn one_router_leads_and_the_next_one_takes_over() {
     within("ready", workers.node.ready()).await;
     let (own, other) = (first.mesh.node().clone(), second.mesh.node().clone());
     let model = ModelId::new("test").expect("name");
-    let leader = slots::rank(&model, 0, vec![own.clone(), other]).remove(0);
+    let leader = starling_router::sharding::rendezvous::rank(&model, 0, vec![own.clone(), other]).remove(0);
     let (leader, next) = if leader == own { (first, second) } else { (second, first) };
     let looked = |row: &PlanRow| row.outlook.as_ref().is_some_and(|outlook| outlook.now.both == 1);
     row("the first in rank leads", &leader, looked).await;
