@@ -14,17 +14,17 @@ chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seed
 	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \
 		cargo test --locked --workspace --test system -- --nocapture chaos:: || exit 1; done
 
-UNSAFE_TESTS = tests::memory:: embedded::compute::
+UNSAFE_TESTS = tests::memory:: thread_pool::
 
 valgrind:       ## KV regions, page copies and the compute pool under Memcheck
 	@scripts/need.sh valgrind
-	PROPTEST_CASES=16 cargo test --locked -p starling-kv-transport -p starling-engine --lib \
+	PROPTEST_CASES=16 cargo test --locked -p starling-kv-transport -p starling-backend-cpu --lib \
 		--config 'target."cfg(unix)".runner = "valgrind --quiet --error-exitcode=1 --fair-sched=yes"' \
 		-- $(UNSAFE_TESTS) copy::
 
 miri:           ## region locking and the compute pool under Miri; needs `rustup +nightly component add miri rust-src`
 	PROPTEST_CASES=4 MIRIFLAGS=-Zmiri-disable-isolation \
-		cargo +nightly miri test -p starling-kv-transport -p starling-engine --lib --target-dir target/miri -- $(UNSAFE_TESTS)
+		cargo +nightly miri test -p starling-kv-transport -p starling-backend-cpu --lib --target-dir target/miri -- $(UNSAFE_TESTS)
 
 model:          ## bring the default model from the Hugging Face hub and print its folder
 	@cargo run --locked --quiet --bin starling -- fetch

@@ -4,7 +4,7 @@ llama.cpp rounds activations to eight bits before it multiplies them with quanti
 differs from itself whenever anything is computed in another order. Here the weights are widened to f32 first, exactly,
 and run by llama.cpp with f32 keys and values and without flash attention: nothing is rounded but f32 sums.
 
-  python bench/reference.py golden --model "$(starling fetch)" > actors/engine/src/embedded/testdata/greedy.jsonl
+  python bench/reference.py golden --model "$(starling fetch)" > actors/backends/cpu/src/testdata/greedy.jsonl
   python bench/reference.py llama  --model FILE     how many answers llama.cpp on a GGUF file shares with the golden ones
 
 Needs `pip install xllamacpp gguf numpy`. The f32 file, 540 MB for the default model, is kept in the cache folder.
@@ -17,7 +17,7 @@ import sys
 
 import llama_cpp
 
-GOLDEN = os.path.join(llama_cpp.HERE, "..", "actors", "engine", "src", "embedded", "testdata", "greedy.jsonl")
+GOLDEN = os.path.join(llama_cpp.HERE, "..", "actors", "backends", "cpu", "src", "testdata", "greedy.jsonl")
 
 
 def widened(folder):

@@ -1,6 +1,6 @@
 """Token ids of some awkward texts, by llama.cpp, as JSON: golden data of the engine's tokenizer test.
 
-    python bench/tokenizer_llama_cpp.py --model FILE > actors/engine/src/embedded/testdata/tokenizer.json
+    python bench/tokenizer_llama_cpp.py --model FILE > actors/backends/cpu/src/testdata/tokenizer.json
 """
 
 import argparse

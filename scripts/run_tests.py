@@ -83,7 +83,7 @@ def prerequisites(binary):
         with tempfile.TemporaryDirectory() as cache:
             fetch(binary, "--engine", "vllm", env={**os.environ, "HF_HUB_CACHE": cache})
 
-    model_tests = """test(real_model) | test(/^embedded::tests::guided::/) | binary(system) & (
+    model_tests = """test(real_model) | package(starling-backend-cpu) & test(structured_output) | binary(system) & (
         test(/^(kv_transfer|remote_engine)::/) | test(killed_workers_answers_equal_undisturbed) | test(a_model_in_the_cache)
         | test(greedy_answers_are_equal) | test(mesh_d_) | test(hung_external_server)
         | test(engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation)

@@ -2,18 +2,19 @@
 //!
 //! Called by a starting node; `starling fetch` does the first half alone. Bounds: those of [`starling_hub`].
 
+use starling_backend_cpu::CpuOptions;
 use std::path::Path;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use starling_engine::EngineKind;
+use crate::config::EngineKind;
 use starling_engine::IdentityOptions;
 use starling_engine::LoadError;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
 use starling_engine::Progress;
-use starling_engine::embedded;
-use starling_engine::sidecar::SidecarModel;
+use starling_backend_cpu::EmbeddedModel;
+use starling_backend_remote::SidecarModel;
 use starling_engine::simulated::SimulatedModel;
 use starling_protocol::constraints::REVISION;
 
@@ -47,7 +48,7 @@ pub(crate) async fn place(config: &Config, progress: &mut LoadProgress) -> Resul
         return Ok(Some(texts));
     }
     // A model that cannot be computed is refused before its weights come.
-    embedded::check(&texts)?;
+    starling_backend_cpu::check(&texts)?;
     Ok(Some(hub.folder(model, Part::Whole, &mut heard).await?))
 }
 
@@ -70,29 +71,27 @@ pub(crate) async fn load(config: &Config, data_dir: &Path) -> Result<Option<Arc<
     let mut progress = LoadProgress::begin(&title(config));
     let path = place(config, &mut progress).await?;
     let options = ModelOptions {
-        kind: config.engine,
         path,
         served_name: config.served_name.clone(),
-        threads: config.threads,
         kv_bytes: config.kv_bytes,
         sequences_max: config.sequences_max,
         waiting_max: config.waiting_max,
         batch_tokens_max: config.batch_tokens_max,
-        kernel: config.kernel,
-        activations: config.activations,
         identity: IdentityOptions {
             revision: config.labels.get(REVISION).cloned(),
             digest_cache: Some(data_dir.join("weight-digests")),
         },
     };
+    let cpu = CpuOptions { threads: config.threads, kernel: config.kernel, activations: config.activations };
     let (server, timing) = (config.server.clone(), config.timing);
+    let kind = config.engine;
     let loading = tokio::task::spawn_blocking(move || -> Result<Arc<dyn LoadedModel>, LoadError> {
         match &server {
             Some(server) => Ok(Arc::new(SidecarModel::load(&options, server, &mut |update| progress.report(&update))?)),
-            None if options.kind == EngineKind::Simulated => {
+            None if kind == EngineKind::Simulated => {
                 Ok(Arc::new(SimulatedModel::with_timing(&options, timing)?))
             }
-            None => starling_engine::load(&options, &mut |news| progress.report(&news)),
+            None => Ok(Arc::new(EmbeddedModel::load(&options, cpu, &mut |update| progress.report(&update))?)),
         }
     });
     loading.await.map_err(|error| StartError::Ended(error.to_string()))?.map(Some).map_err(StartError::Model)

@@ -10,7 +10,7 @@ pub use starling_actors::tree::NodeOptions;
 pub use starling_actors::tree::WorkerRole;
 pub use starling_engine::Engine;
 pub use starling_engine::EngineError;
-pub use starling_engine::EngineKind;
+pub use crate::config::EngineKind;
 pub use starling_engine::IdentityOptions;
 pub use starling_engine::KvIdentity;
 pub use starling_engine::LoadError;
@@ -31,7 +31,6 @@ pub use starling_protocol::model::EngineLimits;
 pub use starling_protocol::model::ModelCard;
 pub use starling_protocol::tokenizer::TokenizerBundle;
 
-use starling_engine::KernelChoice;
 use starling_engine::simulated::SimulatedModel;
 use starling_ids::ModelId;
 
@@ -71,16 +70,12 @@ impl TextModel {
     {
         let id = ModelId::new(name).map_err(|error| LoadError::Options(error.to_string()))?;
         let base = SimulatedModel::load(&ModelOptions {
-            kind: EngineKind::Simulated,
             path: None,
             served_name: Some(id),
-            threads: 1,
             kv_bytes: KV_BYTES,
             sequences_max: SEQUENCES_MAX,
             waiting_max: WAITING_MAX,
             batch_tokens_max: BATCH_TOKENS_MAX,
-            kernel: KernelChoice::Auto,
-            activations: starling_engine::Activations::default(),
             identity: Default::default(),
         })?;
         let mut capabilities = base.engine().capabilities().clone();

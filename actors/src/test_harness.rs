@@ -22,7 +22,7 @@ use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
 use starling_engine::StepOutput;
 use starling_engine::SubmitError;
-use starling_engine::contract::ExportedBlock;
+use starling_engine::ExportedBlock;
 use starling_ids::BlockHash;
 use starling_ids::ModelId;
 use starling_ids::NodeId;

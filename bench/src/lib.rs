@@ -16,7 +16,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use serde::Serialize;
-use starling_engine::Activations;
+use starling_backend_cpu::Activations;
 use starling_hub::HubFolder;
 
 /// Where and of what a figure was taken.

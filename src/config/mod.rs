@@ -17,11 +17,11 @@ use std::time::Duration;
 
 use starling_actors::planner::PlannerOptions;
 use starling_actors::tree::EngineManner;
-use starling_engine::Activations;
-use starling_engine::EngineKind;
-use starling_engine::KernelChoice;
+use starling_backend_cpu::Activations;
+use starling_backend_remote::Dialect;
+use starling_backend_cpu::KernelChoice;
 use starling_hub::HubModel;
-use starling_engine::sidecar::ServerOptions;
+use starling_backend_remote::ServerOptions;
 use starling_engine::simulated::Timing;
 use starling_engine::simulated::faults::Fault;
 use starling_gateway::Limits;
@@ -44,6 +44,17 @@ pub use layers::Value;
 
 /// The model that is served when nobody names one: small, fluent, Apache-2.0.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+
+/// The backend that runs the model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineKind {
+    /// The in-process CPU backend.
+    Embedded,
+    /// A timing model with synthetic output.
+    Simulated,
+    /// An external server that uses this protocol.
+    Sidecar(Dialect),
+}
 
 /// Where a model is.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,7 +10,7 @@ use starling_ids::TokenId;
 pub use starling_kv::pool::BlockSlot;
 use starling_kv_transport::Region;
 
-use crate::contract::EngineError;
+use crate::error::EngineError;
 
 /// A run of tokens of one sequence: a prefill chunk, or the one token of a decode.
 #[derive(Debug, Clone, Copy)]

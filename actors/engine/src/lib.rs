@@ -1,42 +1,44 @@
-//! The engine contract and the engines behind it.
+//! The [`Engine`] interface and the components shared by its implementations.
 //!
-//! An engine turns prompts into tokens, one [`Engine::step`] at a time. It owns its scheduler, its block
-//! pool and its KV memory; it owns no thread, no socket and no clock. The worker actor steps it, delivers
-//! what a step returns and publishes its KV events. Two engines share one scheduler:
-//! [`embedded`] computes a real model on the CPU, [`simulated`] predicts how long a step would take. [`sidecar`] fronts an
-//! engine in another process, which has its own; it alone has a thread and sockets.
+//! An engine turns prompts into tokens, one [`Engine::step`] at a time. The worker actor steps the engine, delivers its
+//! output and publishes its KV events. [`core::CoreEngine`] adds scheduling, sampling, structured output and KV
+//! offloading to a [`backend::Backend`], such as the [`simulated`] one or `starling-backend-cpu`.
+//! `starling-backend-remote` implements [`Engine`] directly, because an external server has its own scheduler.
 
-pub mod around;
+#![deny(unsafe_code)]
+
+pub mod model_files;
+mod error;
+mod delegate;
 pub mod backend;
-pub mod contract;
+mod interface;
 pub mod core;
-pub mod embedded;
 pub mod identity;
-pub mod loader;
+mod model;
 pub mod sampling;
 pub mod scheduler;
-pub mod sidecar;
 pub mod simulated;
 pub mod stall;
 pub mod structured_output;
 
-pub use contract::Engine;
-pub use contract::EngineError;
-pub use contract::Measured;
-pub use contract::SequenceDelta;
-pub use contract::SequenceFault;
-pub use contract::SequenceId;
-pub use contract::SequenceRequest;
-pub use contract::StepOutput;
-pub use contract::SubmitError;
-pub use contract::Waker;
+pub use interface::Adoption;
+pub use interface::Carried;
+pub use interface::ExportedBlock;
+pub use interface::HandedOver;
+pub use model::CacheIsolation;
+pub use interface::Engine;
+pub use error::EngineError;
+pub use interface::Measured;
+pub use interface::SequenceDelta;
+pub use error::SequenceFault;
+pub use interface::SequenceId;
+pub use interface::SequenceRequest;
+pub use interface::StepOutput;
+pub use error::SubmitError;
+pub use interface::Waker;
 pub use identity::IdentityOptions;
 pub use identity::KvIdentity;
-pub use loader::Activations;
-pub use loader::EngineKind;
-pub use loader::KernelChoice;
-pub use loader::LoadError;
-pub use loader::LoadedModel;
-pub use loader::ModelOptions;
-pub use loader::Progress;
-pub use loader::load;
+pub use error::LoadError;
+pub use model::LoadedModel;
+pub use model::ModelOptions;
+pub use model::Progress;

@@ -32,7 +32,7 @@ impl Default for StallConfig {
 
 impl StallConfig {
     /// Returns how long an external server may take to prefill `tokens`.
-    pub(crate) fn prefill_allowance(&self, tokens: u64) -> Duration {
+    pub fn prefill_allowance(&self, tokens: u64) -> Duration {
         Duration::from_millis(tokens.saturating_mul(1_000) / self.min_prefill_rate.max(1)).min(MAX_ALLOWANCE)
     }
 }

@@ -158,14 +158,6 @@ impl HubFolder {
     }
 }
 
-/// `ORG/NAME` of the model whose files are in `snapshot`, when that lies in such a cache.
-#[must_use]
-pub fn repo_of(snapshot: &Path) -> Option<String> {
-    let snapshots = snapshot.parent().filter(|folder| folder.ends_with("snapshots"))?;
-    let name = snapshots.parent()?.file_name()?.to_str()?.strip_prefix("models--")?;
-    Some(name.replacen("--", "/", 1))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -228,7 +220,7 @@ mod tests {
         let known = ["config.json", "chat_template.jinja", "tokenizer.json"].map(|file| folder.knows(commit, file));
         assert_eq!(known, [Known::Here, Known::Absent, Known::Unasked]);
         let snapshot = folder.fetched("main").unwrap();
-        assert_eq!((repo_of(&snapshot).as_deref(), repo_of(cache.path())), (Some("org/name"), None));
+        assert_eq!(snapshot, folder.path().join("snapshots").join(commit));
         assert_eq!(folder.fetched("v2"), None);
     }
 }

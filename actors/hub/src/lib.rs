@@ -26,7 +26,6 @@ pub use self::cache::Known;
 use thiserror::Error;
 
 pub use self::cache::HubModelError;
-pub use self::cache::repo_of;
 use self::client::Client;
 use self::client::Remote;
 

@@ -1,7 +1,5 @@
 mod rows;
 
-use starling_engine::EngineKind;
-use starling_engine::KernelChoice;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
 use starling_engine::simulated::SimulatedModel;
@@ -30,16 +28,12 @@ mod worth;
 
 fn simulated() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {
-        kind: EngineKind::Simulated,
         path: None,
         served_name: None,
-        threads: 1,
         kv_bytes: 64 << 20,
         sequences_max: 8,
         waiting_max: 64,
         batch_tokens_max: 256,
-        kernel: KernelChoice::Auto,
-        activations: starling_engine::Activations::default(),
         identity: Default::default(),
     };
     Arc::new(SimulatedModel::load(&options).expect("a model"))

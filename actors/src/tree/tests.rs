@@ -5,9 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use starling_engine::Activations;
-use starling_engine::EngineKind;
-use starling_engine::KernelChoice;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
 use starling_engine::simulated::SimulatedModel;
@@ -143,16 +140,12 @@ async fn a_router_that_goes_is_replaced_by_the_next_in_rank() {
 /// The product's own scheduler and block pool, with predicted times.
 fn simulated() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {
-        kind: EngineKind::Simulated,
         path: None,
         served_name: Some(ModelId::new("test").expect("name")),
-        threads: 1,
         kv_bytes: 64 << 20,
         sequences_max: 16,
         waiting_max: 64,
         batch_tokens_max: 512,
-        kernel: KernelChoice::Auto,
-        activations: Activations::default(),
         identity: Default::default(),
     };
     Arc::new(SimulatedModel::load(&options).expect("a model"))

@@ -17,7 +17,7 @@ use starling_cluster::transport::stream::FaultKind;
 use starling_cluster::transport::stream::Incoming;
 use starling_cluster::transport::stream::StreamHandler;
 use starling_engine::SubmitError;
-use starling_engine::sidecar::Dialect;
+use starling_engine::CacheIsolation;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_metrics::Metric;
@@ -111,7 +111,7 @@ async fn admit(shared: &Arc<WorkerShared>, context: &Context, body: &[u8]) -> Re
         .map_err(|error| Fault::new(FaultKind::Invalid, format!("the request cannot be read: {error}")))?;
     let port = check(shared, &request)?;
     if request.spec.cache_salt.is_some() {
-        check_cache_isolation(&shared.engine, &context.tenant)?;
+        check_cache_isolation(&shared.engine, shared.model.cache_isolation(), &context.tenant)?;
     }
     prepare(shared, request.spec.guide.as_ref()).await?;
     let in_flight = InFlightGuard::new(shared);
@@ -268,11 +268,11 @@ fn check(shared: &WorkerShared, request: &WorkerRequest) -> Result<Arc<Port>, Fa
 }
 
 /// Rejects a salted request that the engine cannot isolate.
-fn check_cache_isolation(engine: &str, tenant: &str) -> Result<(), Fault> {
-    let remedy = match engine.parse() {
+fn check_cache_isolation(engine: &str, isolation: CacheIsolation, tenant: &str) -> Result<(), Fault> {
+    let remedy = match isolation {
         // llama.cpp isolates by disabling its cache for all requests, which an anonymous client must not trigger.
-        Ok(Dialect::LlamaCpp | Dialect::OpenAi) if tenant.is_empty() => "omit `cache_salt`",
-        Ok(Dialect::OpenAi) => {
+        CacheIsolation::DisablesCache | CacheIsolation::Unsupported if tenant.is_empty() => "omit `cache_salt`",
+        CacheIsolation::Unsupported => {
             "to share it, set cache-group=public for this key in --api-keys-file and omit `cache_salt`"
         }
         _ => return Ok(()),

@@ -29,7 +29,7 @@ use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
 use starling_engine::StepOutput;
 use starling_engine::SubmitError;
-use starling_engine::contract::Carried;
+use starling_engine::Carried;
 use starling_engine::simulated::faults::FaultSwitch;
 use starling_engine::simulated::faults::Faulty;
 use starling_engine::stall::report_progress;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use std::time::Instant;
 
 use starling_engine::Engine;
-use starling_engine::contract::HandedOver;
+use starling_engine::HandedOver;
 use starling_ids::AttemptId;
 use starling_ids::RequestId;
 use starling_ids::TokenId;

@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
+use starling_backend_cpu::CpuOptions;
 use std::error::Error;
 use std::path::PathBuf;
 
@@ -13,13 +14,12 @@ use starling_bench::activations;
 use starling_bench::argument;
 use starling_bench::model_path;
 use starling_engine::Engine;
-use starling_engine::EngineKind;
-use starling_engine::KernelChoice;
+use starling_backend_cpu::KernelChoice;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
 use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
-use starling_engine::embedded::EmbeddedModel;
+use starling_backend_cpu::EmbeddedModel;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 
@@ -65,23 +65,20 @@ fn answer(engine: &mut dyn Engine, id: u64, case: &Golden) -> Result<Vec<u32>, B
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let fallback = PathBuf::from("actors/engine/src/embedded/testdata/greedy.jsonl");
+    let fallback = PathBuf::from("actors/backends/cpu/src/testdata/greedy.jsonl");
     let golden = std::fs::read_to_string(argument(&arguments, "--golden", fallback)?)?;
     let golden = golden.lines().map(serde_json::from_str).collect::<Result<Vec<Golden>, _>>()?;
     let options = ModelOptions {
-        kind: EngineKind::Embedded,
         path: Some(argument(&arguments, "--model", model_path())?),
         served_name: None,
-        threads: argument(&arguments, "--threads", 0)?,
         kv_bytes: 128 << 20,
         sequences_max: 1,
         waiting_max: 1,
         batch_tokens_max: 512,
-        kernel: KernelChoice::Auto,
-        activations: activations(&arguments)?,
         identity: Default::default(),
     };
-    let model = EmbeddedModel::load(&options, &mut |_| {})?;
+    let cpu = CpuOptions { threads: argument(&arguments, "--threads", 0)?, kernel: KernelChoice::Auto, activations: activations(&arguments)? };
+    let model = EmbeddedModel::load(&options, cpu, &mut |_| {})?;
     let mut engine = model.engine();
     let mut equal = 0;
     for (id, case) in (0u64..).zip(&golden) {
@@ -93,7 +90,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     println!(
         "{:?}, {}: {equal} of {} answers equal the reference's",
-        options.activations,
+        cpu.activations,
         model.kernels(),
         golden.len()
     );

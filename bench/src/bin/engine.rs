@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
+use starling_backend_cpu::CpuOptions;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,13 +21,12 @@ use starling_bench::cpu_seconds;
 use starling_bench::median;
 use starling_bench::model_path;
 use starling_engine::Engine;
-use starling_engine::EngineKind;
-use starling_engine::KernelChoice;
+use starling_backend_cpu::KernelChoice;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
 use starling_engine::SequenceId;
 use starling_engine::SequenceRequest;
-use starling_engine::embedded::EmbeddedModel;
+use starling_backend_cpu::EmbeddedModel;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 use starling_protocol::structured_output::Guide;
@@ -135,7 +135,7 @@ impl Runner {
     }
 }
 
-fn options(arguments: &[String]) -> Result<ModelOptions, String> {
+fn options(arguments: &[String]) -> Result<(ModelOptions, CpuOptions), String> {
     let kernel = match argument(arguments, "--kernel", "auto".to_owned())?.as_str() {
         "auto" => KernelChoice::Auto,
         "avx512" => KernelChoice::Avx512,
@@ -143,19 +143,17 @@ fn options(arguments: &[String]) -> Result<ModelOptions, String> {
         "portable" => KernelChoice::Portable,
         other => return Err(format!("--kernel cannot be {other:?}")),
     };
-    Ok(ModelOptions {
-        kind: EngineKind::Embedded,
+    let options = ModelOptions {
         path: Some(argument(arguments, "--model", model_path())?),
         served_name: None,
-        threads: argument(arguments, "--threads", 0)?,
         kv_bytes: 512 << 20,
         sequences_max: 32,
         waiting_max: 64,
         batch_tokens_max: 512,
-        kernel,
-        activations: activations(arguments)?,
         identity: Default::default(),
-    })
+    };
+    let cpu = CpuOptions { threads: argument(arguments, "--threads", 0)?, kernel, activations: activations(arguments)? };
+    Ok((options, cpu))
 }
 
 fn measure(
@@ -172,11 +170,11 @@ fn measure(
 
 fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let options = options(&arguments)?;
+    let (options, cpu) = options(&arguments)?;
     let runs = argument(&arguments, "--runs", 3usize)?;
     let only = argument(&arguments, "--only", String::new())?;
     let start = Instant::now();
-    let model = EmbeddedModel::load(&options, &mut |_| {})?;
+    let model = EmbeddedModel::load(&options, cpu, &mut |_| {})?;
     let load_ms = start.elapsed().as_secs_f64() * 1e3;
     let vocab = model.card().vocab_size;
     let mut runner = Runner { engine: model.engine(), vocab, prompts: Seeded::new(SEED), next_id: 0, guide: None };

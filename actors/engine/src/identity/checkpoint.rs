@@ -16,7 +16,7 @@ use std::time::UNIX_EPOCH;
 
 use twox_hash::XxHash3_128;
 
-use crate::loader::LoadError;
+use crate::error::LoadError;
 use starling_protocol::model::hash_fields;
 
 const WEIGHT_EXTENSIONS: [&str; 5] = ["safetensors", "gguf", "bin", "pt", "pth"];
@@ -37,7 +37,7 @@ const READ_BUFFER_BYTES: usize = 1 << 20;
 
 /// A listing of a checkpoint's files. Two listings are equal if no file was modified between them.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Checkpoint {
+pub struct Checkpoint {
     /// Sorted by path.
     files: Vec<CheckpointFile>,
     listed_path: PathBuf,
@@ -54,7 +54,7 @@ struct CheckpointFile {
 
 impl Checkpoint {
     /// Lists a Hugging Face model directory or a GGUF file with its shards.
-    pub(crate) fn list(path: &Path) -> Result<Self, LoadError> {
+    pub fn list(path: &Path) -> Result<Self, LoadError> {
         let paths = if path.is_dir() { list_directory(path) } else { list_shards(path) };
         let mut paths = paths.map_err(io_error(path))?;
         paths.sort();
@@ -63,12 +63,12 @@ impl Checkpoint {
     }
 
     /// Returns false for a directory that holds only a tokenizer and configuration.
-    pub(crate) fn has_weights(&self) -> bool {
+    pub fn has_weights(&self) -> bool {
         self.files.iter().any(|file| !is_config(&file.path))
     }
 
     /// Fails if any file was added, removed or modified since the listing.
-    pub(crate) fn ensure_unchanged(&self) -> Result<(), LoadError> {
+    pub fn ensure_unchanged(&self) -> Result<(), LoadError> {
         if Self::list(&self.listed_path)? == *self {
             return Ok(());
         }
@@ -78,7 +78,7 @@ impl Checkpoint {
 
     /// Returns the digest in hex, which does not depend on where the files are. `progress` receives the fraction of
     /// bytes done, and is not called for cached files.
-    pub(crate) fn digest(
+    pub fn digest(
         &self,
         cache: Option<&Path>,
         now: SystemTime,

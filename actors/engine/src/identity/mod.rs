@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use starling_ids::ModelId;
 use starling_kv::hash::HashSeed;
 
-pub(crate) use self::checkpoint::Checkpoint;
+pub use self::checkpoint::Checkpoint;
 
 /// Operator-provided inputs for identifying a model.
 #[derive(Debug, Clone, Default)]

@@ -7,7 +7,7 @@ use std::cmp::Ordering;
 
 use starling_ids::TokenId;
 
-use super::draw::uniform;
+use super::rng::uniform;
 use super::math;
 use starling_protocol::sampling::SamplingParams;
 

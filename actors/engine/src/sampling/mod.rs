@@ -5,18 +5,18 @@
 //! Log-probabilities are of the logits as they came. Never: reads a clock or a random source: the draw at a position is a
 //! function of seed and position alone. Bounds: scratch memory of a few numbers for each vocabulary entry, kept and reused.
 
-mod chooser;
-mod draw;
+mod state;
+mod rng;
 mod filter;
-mod logprob;
+mod logprobs;
 mod math;
 #[cfg(test)]
 mod tests;
 
 use thiserror::Error;
 
-pub use chooser::Chooser;
-pub use draw::uniform;
+pub use state::Chooser;
+pub use rng::uniform;
 
 use filter::Scratch;
 use starling_protocol::sampling::SampledToken;
@@ -51,7 +51,7 @@ impl Sampler {
             self.scratch.draw(logits, params, raw_max, position)
         };
         let Some(wanted) = chooser.logprobs() else { return Ok(SampledToken { id, logprob: None, top: Vec::new() }) };
-        let (logprob, top) = logprob::of(logits, raw_max, id, wanted);
+        let (logprob, top) = logprobs::of(logits, raw_max, id, wanted);
         Ok(SampledToken { id, logprob: Some(logprob), top })
     }
 }

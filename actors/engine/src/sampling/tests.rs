@@ -6,8 +6,8 @@ use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 
 use super::*;
-use crate::contract::SequenceId;
-use crate::contract::SequenceRequest;
+use crate::interface::SequenceId;
+use crate::interface::SequenceRequest;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
 

@@ -11,7 +11,7 @@ use super::Plan;
 use super::PlanItem;
 use super::Scheduler;
 use super::Sequence;
-use crate::contract::SequenceId;
+use crate::interface::SequenceId;
 use starling_protocol::sampling::FinishReason;
 
 /// What became of an item's logits.

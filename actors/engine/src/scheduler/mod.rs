@@ -8,12 +8,12 @@
 //! Order is rank: lower priority number first, then arrival. The first of the running sequences can always go on,
 //! because it may take the blocks of all others; so every sequence ends.
 
-mod admit;
+mod admission;
 mod commit;
-mod fetch;
-mod guests;
-mod handover;
-mod plan;
+mod onboard;
+mod transfer_blocks;
+mod migration;
+mod schedule;
 mod sequence;
 #[cfg(test)]
 mod tests;
@@ -29,20 +29,17 @@ use starling_kv::pool::BlockPool;
 
 pub use commit::Advance;
 pub use commit::Outcome;
-pub use fetch::Awaited;
-pub use fetch::Below;
-pub use fetch::Fetch;
-pub use guests::Adoption;
-pub use handover::Carried;
-pub use handover::HandedOver;
-pub use plan::Plan;
-pub use plan::PlanItem;
+pub use onboard::Awaited;
+pub use onboard::Below;
+pub use onboard::Fetch;
+pub use schedule::Plan;
+pub use schedule::PlanItem;
 pub use sequence::Sequence;
 
-use crate::contract::SequenceId;
-use crate::contract::SequenceRequest;
-use crate::contract::SubmitError;
-use fetch::Fetching;
+use crate::interface::SequenceId;
+use crate::interface::SequenceRequest;
+use crate::error::SubmitError;
+use onboard::Fetching;
 use sequence::Rank;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;

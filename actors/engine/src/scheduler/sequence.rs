@@ -7,8 +7,8 @@ use starling_ids::TokenId;
 use starling_kv::hash::BlockHasher;
 use starling_kv::pool::BlockSlot;
 
-use crate::contract::SequenceId;
-use crate::contract::SequenceRequest;
+use crate::interface::SequenceId;
+use crate::interface::SequenceRequest;
 use starling_protocol::sampling::StopParams;
 
 /// Who goes first: priority, then arrival.

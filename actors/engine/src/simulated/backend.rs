@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use starling_kv_transport::Region;
 
-use super::text::Language;
-use super::text::State;
+use super::text_generator::Language;
+use super::text_generator::State;
 use super::timing::Timing;
 use super::timing::Work;
 use crate::backend::Backend;
@@ -19,7 +19,7 @@ use crate::backend::BlockSlot;
 use crate::backend::Computed;
 use crate::backend::KvMemory;
 use crate::backend::Row;
-use crate::contract::EngineError;
+use crate::error::EngineError;
 
 /// See the module.
 #[derive(Debug)]

@@ -21,14 +21,14 @@ use starling_ids::TokenId;
 use starling_kv::events::KvEvent;
 use thiserror::Error;
 
-use crate::contract::Engine;
-use crate::contract::EngineError;
-use crate::contract::ExportedBlock;
-use crate::contract::SequenceDelta;
-use crate::contract::SequenceId;
-use crate::contract::SequenceRequest;
-use crate::contract::StepOutput;
-use crate::contract::SubmitError;
+use crate::interface::Engine;
+use crate::error::EngineError;
+use crate::interface::ExportedBlock;
+use crate::interface::SequenceDelta;
+use crate::interface::SequenceId;
+use crate::interface::SequenceRequest;
+use crate::interface::StepOutput;
+use crate::error::SubmitError;
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::sampling::SampledToken;
 
@@ -269,8 +269,8 @@ mod tests {
     use starling_ids::ModelId;
 
     use super::*;
-    use crate::loader::LoadedModel;
-    use crate::loader::ModelOptions;
+    use crate::model::LoadedModel;
+    use crate::model::ModelOptions;
     use crate::simulated::SimulatedModel;
     use starling_protocol::sampling::SamplingParams;
     use starling_protocol::sampling::StopParams;

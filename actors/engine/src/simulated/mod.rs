@@ -2,20 +2,21 @@
 //!
 //! Everything above the backend is the embedded engine's own code; only the computation is replaced: by a digest of the
 //! prefix (`text`) and a timing model (`timing`). An answer with a guide follows it with the same words. It needs no model file: its tokenizer is made by code (`bundle`).
-//! Called by [`crate::loader::load`]. Never: waits; a step says how long it takes and its caller lets that pass.
+//! Never: waits; a step says how long it takes and its caller lets that pass.
 
 mod backend;
-mod bundle;
+mod tokenizer;
 pub mod faults;
 #[cfg(test)]
 pub(crate) mod tests;
-mod text;
+mod text_generator;
 mod timing;
 
+use crate::model_files::Borrowed;
+use crate::model_files::voice_from;
 use std::sync::Arc;
 
 use starling_ids::ModelId;
-use starling_ids::TokenId;
 use starling_kv::layout::KvDtype;
 use starling_kv::layout::KvLayout;
 use starling_kv::layout::KvOrder;
@@ -27,20 +28,20 @@ pub use timing::Terms;
 pub use timing::Timing;
 pub use timing::TimingError;
 
-use crate::contract::Engine;
-use crate::contract::SubmitError;
+use crate::interface::Engine;
+use crate::error::SubmitError;
 use crate::core::CoreEngine;
 use crate::identity::KvIdentity;
-use crate::loader::LoadError;
-use crate::loader::LoadedModel;
-use crate::loader::ModelOptions;
+use crate::error::LoadError;
+use crate::model::LoadedModel;
+use crate::model::ModelOptions;
 use crate::structured_output::Guides;
 use starling_protocol::model::Capabilities;
 use starling_protocol::model::EngineLimits;
 use starling_protocol::model::ModelCard;
 use starling_protocol::structured_output::Guide;
 use starling_protocol::tokenizer::TokenizerBundle;
-use text::Language;
+use text_generator::Language;
 
 /// Tokens per block.
 const BLOCK_TOKENS: u32 = 16;
@@ -62,14 +63,6 @@ pub struct SimulatedModel {
     limits: EngineLimits,
 }
 
-/// A tokenizer and what an engine must know of it.
-struct Voice {
-    bundle: TokenizerBundle,
-    eos_ids: Vec<TokenId>,
-    vocab_size: u32,
-    context_length: u32,
-}
-
 impl SimulatedModel {
     /// With the default timing.
     ///
@@ -86,7 +79,15 @@ impl SimulatedModel {
     /// tokenizer cannot write the words of an answer.
     pub fn with_timing(options: &ModelOptions, timing: Timing) -> Result<Self, LoadError> {
         let timing = timing.validated().map_err(|error| LoadError::Options(error.to_string()))?;
-        let voice = Voice::of(options)?;
+        let voice = match &options.path {
+            Some(path) => voice_from(path)?,
+            None => Borrowed {
+                bundle: tokenizer::byte_level(),
+                eos_ids: vec![tokenizer::END],
+                vocab_size: tokenizer::VOCAB_SIZE,
+                context_length: CONTEXT_LENGTH,
+            },
+        };
         let malformed = |reason| LoadError::Malformed { path: options.path.clone().unwrap_or_default(), reason };
         let language = Language::new(&voice.bundle.tokenizer_json, &voice.eos_ids).map_err(malformed)?;
         let named = |error: starling_ids::NameError| LoadError::Options(error.to_string());
@@ -183,25 +184,5 @@ impl LoadedModel for SimulatedModel {
 
     fn prepare(&self, guide: &Guide) -> Result<(), SubmitError> {
         Ok(self.guides.prepare(guide)?)
-    }
-}
-
-impl Voice {
-    fn of(options: &ModelOptions) -> Result<Self, LoadError> {
-        let Some(path) = &options.path else {
-            return Ok(Self {
-                bundle: bundle::byte_level(),
-                eos_ids: vec![bundle::END],
-                vocab_size: bundle::VOCAB_SIZE,
-                context_length: CONTEXT_LENGTH,
-            });
-        };
-        let borrowed = crate::embedded::voice_from(path)?;
-        Ok(Self {
-            bundle: borrowed.bundle,
-            eos_ids: borrowed.eos_ids,
-            vocab_size: borrowed.vocab_size,
-            context_length: borrowed.context_length,
-        })
     }
 }

@@ -1,5 +1,6 @@
 //! The simulated engine through the engine contract: the same promises as with a real model.
 
+use starling_ids::TokenId;
 use std::collections::HashMap;
 use std::str::FromStr;
 use std::time::Duration;
@@ -7,9 +8,8 @@ use std::time::Duration;
 use tokenizers::Tokenizer;
 
 use super::*;
-use crate::contract::SequenceId;
-use crate::contract::SequenceRequest;
-use crate::loader::EngineKind;
+use crate::interface::SequenceId;
+use crate::interface::SequenceRequest;
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
@@ -17,16 +17,12 @@ use starling_protocol::sampling::TokenLogprob;
 
 pub(crate) fn options() -> ModelOptions {
     ModelOptions {
-        kind: EngineKind::Simulated,
         path: None,
         served_name: None,
-        threads: 1,
         kv_bytes: 8 << 20,
         sequences_max: 8,
         waiting_max: 64,
         batch_tokens_max: 64,
-        kernel: crate::loader::KernelChoice::Auto,
-        activations: crate::loader::Activations::default(),
         identity: Default::default(),
     }
 }
@@ -99,9 +95,9 @@ fn an_answer_is_words_of_bounded_length() {
     for question in 0..40 {
         let prompt =
             encode(&model, &format!("<|im_start|>user\nquestion {question}<|im_end|>\n<|im_start|>assistant\n"));
-        assert_eq!(prompt[0], bundle::START);
+        assert_eq!(prompt[0], tokenizer::START);
         let answer = alone(&model, request(&model, 1, &prompt));
-        assert_eq!((answer.finish, answer.tokens.last()), (Some(FinishReason::Stop), Some(&bundle::END)));
+        assert_eq!((answer.finish, answer.tokens.last()), (Some(FinishReason::Stop), Some(&tokenizer::END)));
         assert!((16..=200).contains(&answer.tokens.len()), "{}", answer.tokens.len());
         lengths.insert(answer.tokens.len());
         let text = tokenizer.decode(&answer.tokens, true).expect("decodes");
@@ -251,7 +247,7 @@ fn stops_minimum_and_logprobs_hold_without_logits() {
     least.stop.tokens_min = plain.tokens.len() as u32 + 20;
     let longer = alone(&model, least);
     assert!(longer.tokens.len() > plain.tokens.len() + 20);
-    assert!(!longer.tokens[..plain.tokens.len() + 20].contains(&bundle::END));
+    assert!(!longer.tokens[..plain.tokens.len() + 20].contains(&tokenizer::END));
     let mut engine = model.core_engine();
     engine.submit(SequenceRequest { logprobs: Some(2), ..request(&model, 1, &prompt[..3]) }).expect("room");
     let delta = engine.step().expect("step").deltas.remove(0);
@@ -308,10 +304,10 @@ fn time_follows_work_and_the_cache_saves_it() {
 #[test]
 fn states_survive_their_bytes() {
     let state = State { digest: u64::MAX - 3, anchor: 1 << 60, run: 7, word: 95, offset: 3, ended: 1 };
-    assert_eq!(text::State::from_bytes(&state.to_bytes()), state);
+    assert_eq!(text_generator::State::from_bytes(&state.to_bytes()), state);
 }
 
-use text::State;
+use text_generator::State;
 
 #[test]
 fn an_answer_with_a_guide_follows_it_and_has_some_length() {

@@ -6,11 +6,11 @@
 //! Never: looks at probabilities, or remembers more of an answer than its tokens, so that one which goes on elsewhere goes on alike.
 //! Bounds: [`BYTES_MAX`] of text; those of `compile` on time and memory.
 
-mod compile;
-mod course;
+mod grammar_cache;
+mod matcher;
 mod grammar;
 #[cfg(test)]
 mod tests;
 
-pub use compile::Guides;
-pub use course::Course;
+pub use grammar_cache::Guides;
+pub use matcher::Course;

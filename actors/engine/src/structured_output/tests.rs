@@ -9,7 +9,7 @@ use starling_protocol::structured_output::BYTES_MAX;
 use starling_protocol::structured_output::Guide;
 
 use super::*;
-use crate::loader::LoadedModel;
+use crate::model::LoadedModel;
 use crate::simulated::SimulatedModel;
 use crate::simulated::tests::options;
 

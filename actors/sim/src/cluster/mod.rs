@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_engine::EngineError;
-use starling_engine::EngineKind;
 use starling_engine::LoadError;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
@@ -398,16 +397,12 @@ impl<'a> Cluster<'a> {
 
 fn options(setup: &Setup) -> ModelOptions {
     ModelOptions {
-        kind: EngineKind::Simulated,
         path: None,
         served_name: None,
-        threads: 1,
         kv_bytes: 0,
         sequences_max: setup.sequences,
         waiting_max: WAITING_MAX,
         batch_tokens_max: setup.step_tokens,
-        kernel: starling_engine::KernelChoice::Auto,
-        activations: starling_engine::Activations::default(),
         identity: Default::default(),
     }
 }

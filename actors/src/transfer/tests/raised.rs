@@ -35,16 +35,12 @@ const DISK_BYTES: u64 = 4_096 * 512;
 /// Engines with room for two prompts.
 fn small() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {
-        kind: EngineKind::Simulated,
         path: None,
         served_name: None,
-        threads: 1,
         kv_bytes: 0,
         sequences_max: 4,
         waiting_max: 64,
         batch_tokens_max: 256,
-        kernel: KernelChoice::Auto,
-        activations: starling_engine::Activations::default(),
         identity: Default::default(),
     };
     Arc::new(SimulatedModel::load(&options).expect("a model"))

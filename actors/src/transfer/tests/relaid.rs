@@ -4,6 +4,8 @@
 //! The other order comes from [`Relaid`]: any engine behind a memory of its own, in which its blocks lie as another engine's
 //! would. What it lends is written there first, and what came is read from there; the engine itself computes as ever.
 
+use starling_backend_cpu::EmbeddedModel;
+use starling_backend_cpu::CpuOptions;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -14,9 +16,9 @@ use starling_engine::SubmitError;
 use starling_engine::backend::BlockSlot;
 use starling_engine::backend::KvMemory;
 use starling_hub::HubFolder;
-use starling_engine::scheduler::Adoption;
-use starling_engine::scheduler::Carried;
-use starling_engine::scheduler::HandedOver;
+use starling_engine::Adoption;
+use starling_engine::Carried;
+use starling_engine::HandedOver;
 use starling_ids::BlockHash;
 use starling_kv::hash::HashSeed;
 use starling_kv::layout::KvLayout;
@@ -230,19 +232,16 @@ async fn xfr_09_the_real_models_blocks_are_converted_and_its_text_is_the_same() 
     let fetched = || HubFolder::of(&cache, &name).fetched("main");
     let path = given.or_else(fetched).filter(|path| path.exists()).expect("the default model: run `make model`");
     let options = ModelOptions {
-        kind: EngineKind::Embedded,
         path: Some(path),
         served_name: None,
-        threads: 1,
         kv_bytes: 128 << 20,
         sequences_max: 8,
         waiting_max: 64,
         batch_tokens_max: 256,
-        kernel: KernelChoice::Auto,
-        activations: starling_engine::Activations::default(),
         identity: Default::default(),
     };
-    let model = starling_engine::load(&options, &mut |_| {}).expect("loads");
+    let cpu = CpuOptions { threads: 1, ..CpuOptions::default() };
+    let model: Arc<dyn LoadedModel> = Arc::new(EmbeddedModel::load(&options, cpu, &mut |_| {}).expect("loads"));
     let (first, second) = two("relaid-real", &model, KvOrder::LayerKvTokenHeadDim).await;
     let spec = |salt: &str| {
         let mut spec = request(&model, 3, 300, salt);

@@ -1,0 +1,117 @@
+//! Identifies the checkpoint that an external engine has loaded.
+//!
+//! No engine API reports a weight digest. The identity therefore combines `--model` (its hub commit, or else its
+//! content digest) with the model path that the engine reports each time it connects.
+
+use starling_engine::model_files::repo_of;
+use std::path::Path;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use starling_engine::identity::Checkpoint;
+use starling_engine::identity::IdentityOptions;
+use starling_engine::LoadError;
+
+/// The local files that stand for an external engine's checkpoint.
+#[derive(Debug, Clone)]
+pub(crate) struct CheckpointSource {
+    /// The resolved value of `--model`.
+    path: PathBuf,
+    options: IdentityOptions,
+    /// The commit or digest of `path` when the tokenizer was loaded from it.
+    pub(crate) loaded: String,
+}
+
+impl CheckpointSource {
+    /// Identifies the files at `path`. Blocks while they are hashed.
+    pub(crate) fn load(
+        path: &Path,
+        options: &IdentityOptions,
+        progress: &mut dyn FnMut(f32),
+    ) -> Result<Self, LoadError> {
+        Ok(Self { loaded: commit_or_digest(path, options, progress)?, path: path.to_owned(), options: options.clone() })
+    }
+
+    /// Computes [`starling_protocol::model::ModelCard::checkpoint`] for an engine that reports `engine_path`. May block.
+    ///
+    /// Fails if the files changed since [`Self::load`]. The engine could then hold either set of weights, and the
+    /// worker's tokenizer and template may be stale.
+    pub(crate) fn identify(&self, engine_path: Option<&str>) -> Result<String, LoadError> {
+        if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded {
+            let reason = "the model files changed; restart both the engine and this worker".to_owned();
+            return Err(LoadError::Malformed { path: self.path.clone(), reason });
+        }
+        let other = engine_path.filter(|path| !self.is_same_model(path)).map(Path::new);
+        let weights = other.unwrap_or(&self.path);
+        let is_identifiable =
+            hub_commit(weights).is_some() || Checkpoint::list(weights).is_ok_and(|files| files.has_weights());
+        if !is_identifiable && self.options.revision.is_none() {
+            tracing::warn!(
+                path = %weights.display(),
+                "cannot read the engine's weights, so changes to them go undetected; set --label revision=NAME"
+            );
+        }
+        let engine_checkpoint = match other {
+            Some(path) if is_identifiable => commit_or_digest(path, &self.options, &mut |_| {})?,
+            Some(path) => path.display().to_string(),
+            None => self.loaded.clone(),
+        };
+        Ok(if engine_checkpoint == self.loaded {
+            engine_checkpoint
+        } else {
+            format!("{} {engine_checkpoint}", self.loaded)
+        })
+    }
+
+    fn is_same_model(&self, engine_path: &str) -> bool {
+        let resolved = Path::new(engine_path).canonicalize().ok();
+        repo_of(&self.path).is_some_and(|repo| repo == engine_path)
+            || (resolved.is_some() && resolved == self.path.canonicalize().ok())
+    }
+}
+
+fn commit_or_digest(
+    path: &Path,
+    options: &IdentityOptions,
+    progress: &mut dyn FnMut(f32),
+) -> Result<String, LoadError> {
+    match hub_commit(path) {
+        // Weights in the hub cache are ignored: they are present only if the engine shares that cache.
+        Some(commit) => Ok(commit),
+        None => Checkpoint::list(path)?.digest(options.digest_cache.as_deref(), SystemTime::now(), progress),
+    }
+}
+
+fn hub_commit(path: &Path) -> Option<String> {
+    Some(format!("{}@{}", repo_of(path)?, path.file_name()?.to_str()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SNAPSHOT: &str = "cache/models--org--name/snapshots/abc";
+
+    fn identify(path: &Path, engine_path: Option<&str>) -> String {
+        CheckpointSource::load(path, &IdentityOptions::default(), &mut |_| {}).unwrap().identify(engine_path).unwrap()
+    }
+
+    #[test]
+    fn hub_model_is_identified_by_commit_and_by_what_the_engine_loaded() {
+        assert_eq!(identify(Path::new(SNAPSHOT), Some("org/name")), "org/name@abc");
+        assert_eq!(identify(Path::new(SNAPSHOT), Some("org/name-AWQ")), "org/name@abc org/name-AWQ");
+    }
+
+    #[test]
+    fn local_weights_are_identified_by_content_even_if_the_tokenizer_is_from_the_hub() {
+        for tokenizer in [None, Some(Path::new(SNAPSHOT))] {
+            let [first, copy, retrained] = ["a", "a", "b"].map(|weights| {
+                let directory = tempfile::tempdir().unwrap();
+                std::fs::write(directory.path().join("model.safetensors"), weights).unwrap();
+                identify(tokenizer.unwrap_or(directory.path()), directory.path().to_str())
+            });
+            assert_eq!(first, copy);
+            assert_ne!(first, retrained);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Detects an external server that passes health checks but makes no progress. I/O-free.
+//!
+//! A stalled server stays out of service until a probe request completes.
+
+use std::time::Duration;
+use std::time::Instant;
+
+use crate::protocol::types::Chunk;
+use crate::protocol::types::End;
+use crate::sequence::Flight;
+use starling_engine::SequenceId;
+use starling_engine::stall::CHECK_INTERVAL;
+use starling_engine::stall::StallConfig;
+use starling_engine::stall::StallTimer;
+
+/// The sequence ID reserved for probe requests.
+pub(crate) const PROBE_ID: SequenceId = SequenceId(u64::MAX);
+
+/// Timeouts for a single request on a server that is otherwise making progress.
+const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(300);
+const NEXT_TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Tokens of other prompts that a server may prefill in the same steps as the longest one.
+const CO_SCHEDULED_TOKENS: u64 = 2_048;
+
+/// What the engine must do after a check.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum WatchdogAction {
+    /// The server just stalled: fail every request and send the first probe.
+    FailAll,
+    /// Fail these requests, which timed out individually.
+    Fail(Vec<SequenceId>),
+    /// Replace the previous probe request.
+    Probe,
+}
+
+/// Stall state of one server.
+#[derive(Debug)]
+pub(crate) struct ServerWatchdog {
+    config: StallConfig,
+    timer: StallTimer,
+    last_check: Option<Instant>,
+    stalled: bool,
+    /// What remains of the last prefill allowance. A server may keep computing a prompt after its cancellation.
+    residual_allowance: Duration,
+    /// Doubles with every probe, so that a server which is slow to start can finish one.
+    probe_timeout: Duration,
+}
+
+impl ServerWatchdog {
+    pub(crate) fn new(config: StallConfig) -> Self {
+        Self {
+            config,
+            timer: StallTimer::default(),
+            last_check: None,
+            stalled: false,
+            residual_allowance: Duration::ZERO,
+            probe_timeout: config.timeout,
+        }
+    }
+
+    /// Returns the reason if the server is stalled.
+    pub(crate) fn stall_reason(&self) -> Option<String> {
+        let timeout = self.config.timeout;
+        self.stalled.then(|| format!("the server made no progress within --engine-stall-timeout ({timeout:?})"))
+    }
+
+    /// Records indirect evidence of progress: a KV event or a change in the server's token counters.
+    pub(crate) fn record_activity(&mut self) {
+        if !self.stalled {
+            self.timer.reset();
+        }
+    }
+
+    /// Records a response chunk. Returns true if the chunk ends a stall.
+    pub(crate) fn record_chunk(&mut self, id: SequenceId, chunk: &Chunk) -> bool {
+        // The HTTP frontend of a hung server can still return errors.
+        if matches!(chunk.end, Some(End::Fault(_))) {
+            return false;
+        }
+        self.timer.reset();
+        self.residual_allowance = Duration::ZERO;
+        id == PROBE_ID && chunk.end.is_some() && std::mem::take(&mut self.stalled)
+    }
+
+    /// Advances the timers, at most once per [`CHECK_INTERVAL`].
+    pub(crate) fn check<'a>(
+        &mut self,
+        now: Instant,
+        flights: impl Iterator<Item = &'a mut Flight>,
+    ) -> Option<WatchdogAction> {
+        if self.last_check.is_some_and(|last| now < last + CHECK_INTERVAL) {
+            return None;
+        }
+        self.last_check = Some(now);
+        self.residual_allowance = self.residual_allowance.saturating_sub(CHECK_INTERVAL);
+        let flights: Vec<_> = flights.collect();
+        if flights.is_empty() && !self.stalled {
+            self.timer.reset();
+            return None;
+        }
+        let pending =
+            flights.iter().filter(|flight| flight.last.is_none()).map(|flight| flight.request.prompt.len() as u64);
+        let backlog = pending.clone().sum::<u64>();
+        // The server shows progress once any prompt is done, while a single request may wait behind all of them.
+        let until_progress = backlog.min(pending.max().unwrap_or(0) + CO_SCHEDULED_TOKENS);
+        self.residual_allowance = self.residual_allowance.max(self.config.prefill_allowance(until_progress));
+        self.timer.tick(self.residual_allowance);
+        let timeout = if self.stalled { self.probe_timeout } else { self.config.timeout };
+        if self.timer.exceeds(timeout) {
+            self.timer.reset();
+            self.residual_allowance = Duration::ZERO;
+            let was_stalled = std::mem::replace(&mut self.stalled, true);
+            self.probe_timeout =
+                if was_stalled { (2 * timeout).min(FIRST_TOKEN_TIMEOUT).max(timeout) } else { timeout };
+            return Some(if was_stalled { WatchdogAction::Probe } else { WatchdogAction::FailAll });
+        }
+        let mut expired = Vec::new();
+        for flight in flights {
+            let timeout = if flight.last.is_none() { FIRST_TOKEN_TIMEOUT } else { NEXT_TOKEN_TIMEOUT };
+            flight.stall_timer.tick(self.config.prefill_allowance(backlog));
+            if flight.stall_timer.exceeds(timeout.max(self.config.timeout)) {
+                expired.push(flight.request.id);
+            }
+        }
+        (!expired.is_empty()).then_some(WatchdogAction::Fail(expired))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::request;
+
+    /// Checks one silent request every `interval`; returns the first action and the number of checks before it.
+    fn first_action(prompt_tokens: usize, interval: Duration, server_active: bool) -> Option<(WatchdogAction, u32)> {
+        let start = Instant::now();
+        let mut flight = Flight::new(request(1, &vec![1; prompt_tokens]), 0, start);
+        let mut watchdog = ServerWatchdog::new(StallConfig::default());
+        (0..10_000).find_map(|checks| {
+            if server_active {
+                watchdog.record_activity();
+            }
+            Some((watchdog.check(start + interval * checks, std::iter::once(&mut flight))?, checks))
+        })
+    }
+
+    #[test]
+    fn long_prefill_is_not_a_stall() {
+        assert_eq!(first_action(20_000, CHECK_INTERVAL, false), Some((WatchdogAction::FailAll, 420 * 4)));
+    }
+
+    /// Checks until the next action and returns it with the seconds that passed.
+    fn next_action(watchdog: &mut ServerWatchdog, prompts: &[usize]) -> (WatchdogAction, u32) {
+        let start = watchdog.last_check.unwrap_or_else(Instant::now);
+        let mut flights: Vec<_> = prompts.iter().map(|len| Flight::new(request(1, &vec![1; *len]), 0, start)).collect();
+        let check = |checks| Some((watchdog.check(start + CHECK_INTERVAL * checks, flights.iter_mut())?, checks / 4));
+        (1..10_000).find_map(check).expect("an action")
+    }
+
+    #[test]
+    fn backlog_of_prompts_does_not_delay_detection() {
+        let mut watchdog = ServerWatchdog::new(StallConfig::default());
+        assert_eq!(next_action(&mut watchdog, &[1_000; 50]), (WatchdogAction::FailAll, 81));
+    }
+
+    #[test]
+    fn probe_timeout_backs_off() {
+        let mut watchdog = ServerWatchdog::new(StallConfig::default());
+        next_action(&mut watchdog, &[1]);
+        assert_eq!([(); 6].map(|()| next_action(&mut watchdog, &[]).1), [20, 40, 80, 160, 300, 300]);
+    }
+
+    #[test]
+    fn cancelled_prefill_is_not_a_stall() {
+        let mut watchdog = ServerWatchdog::new(StallConfig::default());
+        let now = Instant::now();
+        watchdog.check(now, std::iter::once(&mut Flight::new(request(1, &[1; 2_000]), 0, now)));
+        watchdog.check(now + CHECK_INTERVAL, std::iter::empty());
+        assert_eq!(next_action(&mut watchdog, &[1]), (WatchdogAction::FailAll, 59));
+    }
+
+    #[test]
+    fn time_spent_suspended_is_not_counted() {
+        assert_eq!(first_action(1, Duration::from_secs(3_600), false), Some((WatchdogAction::FailAll, 20 * 4)));
+    }
+
+    #[test]
+    fn stuck_request_on_an_active_server_fails_alone() {
+        assert_eq!(first_action(1, CHECK_INTERVAL, true), Some((WatchdogAction::Fail(vec![SequenceId(1)]), 300 * 4)));
+    }
+}
