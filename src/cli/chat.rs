@@ -17,7 +17,7 @@ use serde_json::json;
 
 use super::Failure;
 use super::inspect::local_node;
-use super::sse::EventLines;
+use starling_backend_remote::sse;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -192,7 +192,7 @@ impl Session {
         if !response.status().is_success() {
             return Err(refusal(response).await);
         }
-        let mut events = EventLines::default();
+        let mut events = sse::Events::default();
         let mut text = String::new();
         let mut stats = Stats { begun, first: None, prompt: 0, tokens: 0 };
         let mut chunks = response.bytes_stream();
@@ -206,7 +206,10 @@ impl Session {
             };
             let Some(chunk) = chunk else { return Err(Failure::failed("the stream broke off before its end")) };
             let chunk = chunk.map_err(|e| Failure::Failed(format!("the stream broke off: {}", plain(&e))))?;
-            for data in events.push(&chunk) {
+            let mut payloads = Vec::new();
+            events.push(&chunk, &mut payloads).map_err(Failure::failed)?;
+            for payload in payloads {
+                let data = String::from_utf8_lossy(&payload);
                 if data == "[DONE]" {
                     println!();
                     stats.print(self.options.stats);

@@ -22,7 +22,6 @@ mod nodes;
 mod plan;
 mod requests;
 mod role;
-mod sse;
 mod table;
 mod up;
 mod why;

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use starling_ids::ModelId;
 use starling_kv::layout::KvLayout;
-use thiserror::Error;
 
 use crate::interface::Engine;
 use crate::error::SubmitError;

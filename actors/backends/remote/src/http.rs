@@ -1,29 +1,23 @@
-//! Plain HTTP/1.1 to one server: a connection for each call, which is dropped with the call.
+//! HTTP/1.1 client for one engine server.
 //!
-//! Called by `call` and `health`, on the io thread. A dropped response closes its connection, by which servers notice that nobody
-//! waits any more. Never: logs the key. Bounds: [`CONNECT_WITHIN`]; the other waits are the callers'.
+//! Dropping a request or response closes its connection, which makes the server abort the generation. The API key is
+//! never logged.
 
+use std::error::Error;
+use std::str::FromStr;
 use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::BodyExt;
-use http_body_util::Full;
-use hyper::Method;
-use hyper::Request;
-use hyper::Response;
-use hyper::Uri;
-use hyper::body::Incoming;
-use hyper::client::conn::http1;
-use hyper::header::AUTHORIZATION;
-use hyper::header::CONTENT_TYPE;
-use hyper::header::HOST;
-use hyper::header::HeaderValue;
-use hyper_util::rt::TokioIo;
+use reqwest::Client;
+use reqwest::RequestBuilder;
+use reqwest::Response;
+use reqwest::Url;
+use reqwest::header::AUTHORIZATION;
+use reqwest::header::HeaderValue;
+use reqwest::redirect::Policy;
 use serde_json::Value;
-use tokio::net::TcpStream;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// How long a connection may take.
@@ -36,31 +30,28 @@ const BODY_MAX: usize = 4 << 20;
 #[error("an address such as http://127.0.0.1:8000 is needed: http, a host, perhaps a port and a path, nothing else")]
 pub struct UrlError;
 
-/// Where a server is.
+/// A server's base URL: `http://HOST:PORT` and an optional path prefix, without a trailing slash.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Place {
-    host: String,
-    port: u16,
-    /// What comes before its paths: nothing, or a path without a slash at its end.
-    prefix: String,
-}
+pub struct ServerUrl(String);
 
-impl Place {
-    pub(crate) fn read(text: &str) -> Result<Self, UrlError> {
-        let uri: Uri = text.trim().parse().map_err(|_| UrlError)?;
-        let bare = uri.scheme_str() == Some("http") && uri.query().is_none();
-        let host = uri.host().filter(|host| bare && !host.is_empty()).ok_or(UrlError)?;
-        if uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
+impl FromStr for ServerUrl {
+    type Err = UrlError;
+
+    fn from_str(text: &str) -> Result<Self, UrlError> {
+        let url = Url::parse(text.trim()).map_err(|_| UrlError)?;
+        if url.scheme() != "http" || url.query().is_some() || url.authority().contains('@') {
             return Err(UrlError);
         }
-        let prefix = uri.path().trim_end_matches('/').to_owned();
-        Ok(Self { host: host.to_owned(), port: uri.port_u16().unwrap_or(80), prefix })
+        let host = url.host_str().ok_or(UrlError)?;
+        let port = url.port().unwrap_or(80);
+        let prefix = url.path().trim_end_matches('/');
+        Ok(Self(format!("http://{host}:{port}{prefix}")))
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for ServerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "http://{}:{}{}", self.host, self.port, self.prefix)
+        f.write_str(&self.0)
     }
 }
 
@@ -93,18 +84,27 @@ pub(crate) enum Failure {
     TooLong,
 }
 
+impl From<reqwest::Error> for Failure {
+    fn from(error: reqwest::Error) -> Self {
+        // The outer errors only name the URL; the root cause says what failed.
+        let mut cause: &dyn Error = &error;
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
+        if error.is_connect() { Self::Connect(cause.to_string()) } else { Self::Broken(cause.to_string()) }
+    }
+}
+
 /// A server and the key that it wants.
 #[derive(Debug)]
 pub(crate) struct Server {
-    place: Place,
-    key: Option<HeaderValue>,
+    place: ServerUrl,
+    client: Client,
 }
 
 /// An answer whose body comes. Dropping it closes the connection.
 pub(crate) struct Answer {
-    response: Response<Incoming>,
-    /// The task that drives the connection, ended with this.
-    _connection: JoinSet<()>,
+    response: Response,
 }
 
 impl Answer {
@@ -115,15 +115,7 @@ impl Answer {
 
     /// The next bytes of the body; `None` at its end.
     pub(crate) async fn bytes(&mut self) -> Result<Option<Bytes>, Failure> {
-        loop {
-            let frame = match self.response.body_mut().frame().await {
-                None => return Ok(None),
-                Some(frame) => frame.map_err(|error| Failure::Broken(error.to_string()))?,
-            };
-            if let Ok(data) = frame.into_data() {
-                return Ok(Some(data));
-            }
-        }
+        Ok(self.response.chunk().await?)
     }
 
     /// All that is left of the body.
@@ -141,19 +133,29 @@ impl Answer {
 
 impl Server {
     /// Nothing is connected yet.
-    pub(crate) fn new(place: Place, key: Option<HeaderValue>) -> Self {
-        Self { place, key }
+    pub(crate) fn new(place: ServerUrl, key: Option<HeaderValue>) -> reqwest::Result<Self> {
+        let client = Client::builder()
+            .no_proxy()
+            .redirect(Policy::none())
+            .connect_timeout(CONNECT_WITHIN)
+            // Reusing a connection races with the server's keep-alive timeout, and a POST is not safe to retry.
+            .pool_max_idle_per_host(0)
+            // URLs are plain HTTP, and loading the system's CA certificates fails on machines that have none.
+            .tls_certs_only([])
+            .default_headers(key.into_iter().map(|key| (AUTHORIZATION, key)).collect())
+            .build()?;
+        Ok(Self { place, client })
     }
 
     /// Where it is.
-    pub(crate) fn place(&self) -> &Place {
+    pub(crate) fn place(&self) -> &ServerUrl {
         &self.place
     }
 
     /// Status and body of a GET, within `limit`.
     pub(crate) async fn get(&self, path: &str, limit: Duration) -> Result<(u16, Vec<u8>), Failure> {
         let all = async {
-            let answer = self.send(Method::GET, path, Bytes::new()).await?;
+            let answer = Self::send(self.client.get(format!("{}{path}", self.place))).await?;
             Ok((answer.status(), answer.rest().await?))
         };
         timeout(limit, all).await.map_err(|_| Failure::Late(limit))?
@@ -161,41 +163,78 @@ impl Server {
 
     /// The answer to a POST, as soon as its head has come.
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Answer, Failure> {
-        self.send(Method::POST, path, Bytes::from(body.to_string())).await
+        Self::send(self.client.post(format!("{}{path}", self.place)).json(body)).await
     }
 
-    async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Answer, Failure> {
-        let Place { host, port, prefix } = &self.place;
-        let bare = host.trim_start_matches('[').trim_end_matches(']');
-        let connected = timeout(CONNECT_WITHIN, TcpStream::connect((bare, *port))).await;
-        let stream = connected
-            .map_err(|_| Failure::Connect(format!("not within {} s", CONNECT_WITHIN.as_secs())))?
-            .map_err(|error| Failure::Connect(error.to_string()))?;
-        // Tokens are small and should not wait for each other.
-        stream.set_nodelay(true).map_err(|error| Failure::Connect(error.to_string()))?;
-        let broken = |error: hyper::Error| Failure::Broken(error.to_string());
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
-        // Its error is told by the response.
-        let mut driven = JoinSet::new();
-        driven.spawn(async move { drop(connection.await) });
-        let mut request = Request::builder().method(method).uri(format!("{prefix}{path}"));
-        request = request.header(HOST, format!("{host}:{port}")).header(CONTENT_TYPE, "application/json");
-        if let Some(key) = &self.key {
-            request = request.header(AUTHORIZATION, key);
-        }
-        let request = request.body(Full::new(body)).map_err(|error| Failure::Broken(error.to_string()))?;
-        let response = sender.send_request(request).await.map_err(broken)?;
-        Ok(Answer { response, _connection: driven })
+    async fn send(request: RequestBuilder) -> Result<Answer, Failure> {
+        Ok(Answer { response: request.send().await? })
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncReadExt;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+    use tokio::net::TcpStream;
+
     use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(30);
+
+    async fn listen() -> (TcpListener, Server) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/prefix", listener.local_addr().unwrap());
+        let key = HeaderValue::from_static("Bearer key");
+        (listener, Server::new(url.parse().unwrap(), Some(key)).unwrap())
+    }
+
+    async fn respond(listener: &TcpListener, response: &str) -> TcpStream {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap().into());
+        }
+        assert!(head.contains(" /prefix/path ") && head.contains("authorization: Bearer key"), "{head}");
+        stream.write_all(response.as_bytes()).await.unwrap();
+        stream
+    }
+
+    async fn assert_closed(mut stream: TcpStream) {
+        timeout(TIMEOUT, stream.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn dropping_a_pending_request_closes_the_connection() {
+        let (listener, server) = listen().await;
+        let stream = tokio::select! {
+            _ = server.post("/path", &Value::Null) => panic!("no response was sent"),
+            stream = respond(&listener, "") => stream,
+        };
+        assert_closed(stream).await;
+    }
+
+    #[tokio::test]
+    async fn redirects_are_not_followed_and_connections_are_not_pooled() {
+        let (listener, server) = listen().await;
+        let redirect = "HTTP/1.1 307 Temporary Redirect\r\nlocation: /other\r\ncontent-length: 0\r\n\r\n";
+        let (result, stream) = tokio::join!(server.get("/path", TIMEOUT), respond(&listener, redirect));
+        assert_eq!(result, Ok((307, Vec::new())));
+        assert_closed(stream).await;
+    }
+
+    #[tokio::test]
+    async fn broken_and_refused_connections_are_distinguished() {
+        let (listener, server) = listen().await;
+        let (result, ()) = tokio::join!(server.get("/path", TIMEOUT), async { drop(respond(&listener, "").await) });
+        assert!(matches!(result, Err(Failure::Broken(_))), "{result:?}");
+        drop(listener);
+        assert!(matches!(server.get("/path", TIMEOUT).await, Err(Failure::Connect(_))));
+    }
 
     #[test]
     fn an_address_is_http_with_a_host() {
-        let read = |text: &str| Place::read(text).map(|place| place.to_string());
+        let read = |text: &str| ServerUrl::from_str(text).map(|place| place.to_string());
         assert_eq!(read("http://127.0.0.1:8001").unwrap(), "http://127.0.0.1:8001");
         assert_eq!(read("http://gpu-3/vllm/").unwrap(), "http://gpu-3:80/vllm");
         assert_eq!(read("http://[::1]:9/").unwrap(), "http://[::1]:9");

@@ -22,7 +22,7 @@ mod server_metrics;
 mod health;
 mod http;
 mod io_thread;
-mod sse;
+pub mod sse;
 #[cfg(test)]
 mod tests;
 mod watchdog;
@@ -31,7 +31,7 @@ mod tokenizer;
 use starling_engine::model_files;
 use starling_engine::CacheIsolation;
 pub use options::ServerOptions;
-pub use options::ServerUrl;
+pub use http::ServerUrl;
 pub use protocol::Dialect;
 use std::fmt;
 use std::sync::Arc;
@@ -112,6 +112,8 @@ impl SidecarModel {
             )));
         }
         let key = server.key_file.as_deref().map(http::read_key).transpose().map_err(LoadError::Options)?;
+        let client = Server::new(server.url.clone(), key)
+            .map_err(|error| LoadError::Options(format!("failed to create the HTTP client: {error}")))?;
         let bundle_digest = voice.bundle.digest();
         let mut on_hashed = |share| progress(Progress { stage: "hashing", share });
         let source = CheckpointSource::load(path, &options.identity, &mut on_hashed)?;
@@ -146,7 +148,7 @@ impl SidecarModel {
                 batch_tokens_max: options.batch_tokens_max,
                 kv_blocks: blocks,
             },
-            server: Arc::new(Server::new(server.url.0.clone(), key)),
+            server: Arc::new(client),
             words: Arc::new(words),
             options: server.clone(),
             source,

@@ -1,10 +1,9 @@
 //! Remote backend options: server addresses, credentials and timeouts.
 
-use crate::http;
 use crate::protocol::Dialect;
 use std::path::PathBuf;
 use starling_engine::stall::StallConfig;
-use crate::http::UrlError;
+use crate::http::ServerUrl;
 use std::fmt;
 use std::str::FromStr;
 
@@ -35,24 +34,6 @@ impl FromStr for Endpoint {
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "tcp://{}:{}", self.host, self.port)
-    }
-}
-
-/// The address of a server: `http://HOST:PORT`, perhaps with a path before its own.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServerUrl(pub(crate) http::Place);
-
-impl FromStr for ServerUrl {
-    type Err = UrlError;
-
-    fn from_str(text: &str) -> Result<Self, UrlError> {
-        http::Place::read(text).map(Self)
-    }
-}
-
-impl fmt::Display for ServerUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

@@ -3,15 +3,16 @@
 //! Called by `call` with what the socket gave. Comments and other fields are passed over. Bounds: [`EVENT_MAX`] bytes an event.
 
 /// Bytes of one event; a server's step says far less.
-pub(crate) const EVENT_MAX: usize = 4 << 20;
+pub const EVENT_MAX: usize = 4 << 20;
 
 /// An event longer than anything a server sends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TooLong;
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("server-sent event exceeds {EVENT_MAX} bytes")]
+pub struct TooLong;
 
 /// Cuts a stream into events.
 #[derive(Debug, Default)]
-pub(crate) struct Events {
+pub struct Events {
     /// A line that has not ended.
     line: Vec<u8>,
     /// Data of an event that has not ended.
@@ -22,7 +23,7 @@ pub(crate) struct Events {
 
 impl Events {
     /// Takes bytes; appends the data of every event that ends in them.
-    pub(crate) fn push(&mut self, bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), TooLong> {
+    pub fn push(&mut self, bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), TooLong> {
         for part in bytes.split_inclusive(|byte| *byte == b'\n') {
             self.line.extend_from_slice(part);
             if self.line.len() + self.data.len() > EVENT_MAX {
@@ -78,6 +79,14 @@ mod tests {
     fn an_endless_event_is_refused() {
         let (mut events, mut out) = (Events::default(), Vec::new());
         assert_eq!(events.push(&vec![b'x'; EVENT_MAX + 1], &mut out), Err(TooLong));
+    }
+
+    #[test]
+    fn any_split_gives_the_same_events() {
+        let bytes = ": hello\n\ndata: {\"a\":\"ä\"}\r\n\r\ndata: [DONE]\n\n".as_bytes();
+        for cut in 0..bytes.len() {
+            assert_eq!(read(&[&bytes[..cut], &bytes[cut..]]), ["{\"a\":\"ä\"}", "[DONE]"], "cut at {cut}");
+        }
     }
 
     proptest! {
