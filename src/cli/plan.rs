@@ -1,9 +1,9 @@
 //! `starling plan`: how many workers each model needs and what the planner does about it.
 
 use clap::Args;
-use starling_actors::planner::board::PlanRow;
+use starling_actors::planner::status::PlanRow;
 use starling_actors::planner::policy::Outlook;
-use starling_actors::planner::policy::words::Figures;
+use starling_actors::planner::policy::decision::Figures;
 use starling_protocol::disagg::Role;
 
 use super::Failure;
@@ -163,7 +163,7 @@ mod tests {
     use starling_actors::planner::policy::Decision;
     use starling_actors::planner::policy::Fleet;
     use starling_actors::planner::policy::Mode;
-    use starling_actors::planner::policy::fleet::Sides;
+    use starling_actors::planner::policy::capacity::Sides;
 
     use super::*;
 

@@ -401,7 +401,7 @@ fn base(name: &str, below_home: &str) -> Option<PathBuf> {
 
 #[cfg(test)]
 mod tests {
-    use starling_actors::planner::hook::Hook;
+    use starling_actors::planner::scaling_hook::Hook;
     use starling_actors::planner::policy::Mode;
 
     use super::*;

@@ -20,7 +20,7 @@ use super::layers::Value;
 use super::narrow;
 use super::settings::setting;
 use starling_actors::planner::PlannerOptions;
-use starling_actors::planner::hook::Hook;
+use starling_actors::planner::scaling_hook::Hook;
 use starling_actors::planner::policy::Rules;
 use starling_actors::tree::EngineManner;
 use starling_cluster::discovery::LABEL_MAX;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::Serialize;
 use starling_actors::kv_cache_stats::CacheRow;
-use starling_actors::planner::board::PlanRow;
+use starling_actors::planner::status::PlanRow;
 use starling_cluster::discovery::Instance;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::discovery::NodeView;

@@ -14,7 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_actors::kv_cache_stats::CacheRow;
 use starling_actors::client::ClusterClient;
-use starling_actors::planner::board::PlanRow;
+use starling_actors::planner::status::PlanRow;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::Fault;

@@ -15,7 +15,7 @@ use super::request::Call;
 use super::response_stream::GenerateStream;
 use super::state::Inner;
 use crate::catalog::cache::REACH_WAIT;
-use super::budget::pay;
+use crate::rate_limit::limiter::pay;
 use super::dispatcher::Journey;
 use super::route_request::Hashing;
 use starling_protocol::constraints::Wishes;

@@ -7,7 +7,6 @@
 mod attempt;
 mod request;
 mod state;
-pub(crate) mod budget;
 mod tokenizer_cache;
 mod failure_tracker;
 mod generate;
@@ -22,6 +21,7 @@ mod response_stream;
 use crate::catalog::cache::REACH_WAIT;
 pub use request::Call;
 use state::Inner;
+use crate::rate_limit::limiter;
 use std::sync::Arc;
 
 use starling_ids::ModelId;
@@ -82,7 +82,7 @@ impl ClusterClient {
     /// How a tenant's budget of so many tokens per minute stands, by what this client knows; `None` without a budget.
     #[must_use]
     pub fn budget(&self, tenant: &str, per_minute: u64) -> Option<Standing> {
-        budget::standing(&self.inner.budgets, tenant, per_minute)
+        limiter::standing(&self.inner.budgets, tenant, per_minute)
     }
 
     /// Over how many shards the decisions about a model are spread.

@@ -22,7 +22,7 @@ use starling_ids::WorkerId;
 use starling_metrics::Metric;
 use tokio::time::Instant;
 
-use super::budget::Charge;
+use crate::rate_limit::limiter::Charge;
 use super::dispatcher::Journey;
 use super::migration::Next;
 use super::migration::begins_at;

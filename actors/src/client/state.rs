@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use crate::indexer::handle::Knowledge;
 use crate::catalog::cache::View;
-use super::budget::Budgets;
+use crate::rate_limit::limiter::Budgets;
 use super::tokenizer_cache::Bundles;
 use super::failure_tracker::Failures;
 use super::local_load::OwnLoad;

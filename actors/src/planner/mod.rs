@@ -5,13 +5,13 @@
 //! model plans it, the one that also owns its first slot: when it goes, the next one looks at the same counters and waits before its
 //! first change as after any. Owns: one [`Plan`] a model led, what it said last.
 //! Never: two changes at one time; a worker's end before it was drained. Acts by operations of the workers' nodes and by a
-//! [`hook`]. Bounds: [`MODELS_MAX`] models; every wait has a deadline.
+//! [`scaling_hook`]. Bounds: [`MODELS_MAX`] models; every wait has a deadline.
 //! If it dies: nothing that runs is lost; the next life begins like a new leader. Workers that were drained to be stopped stay
 //! drained, and whoever stops workers is not told of them again.
 
-mod ask;
-pub mod board;
-pub mod hook;
+mod rpc;
+pub mod status;
+pub mod scaling_hook;
 pub mod policy;
 #[cfg(test)]
 mod tests;
@@ -40,10 +40,10 @@ use tokio::time::MissedTickBehavior;
 
 use crate::router::ShardShared;
 use crate::catalog::cache::View;
-use board::Board;
-use board::PlanRow;
-use hook::Hook;
-use hook::Order;
+use status::Board;
+use status::PlanRow;
+use scaling_hook::Hook;
+use scaling_hook::Order;
 use policy::Action;
 use policy::Baseline;
 use policy::Mode;
@@ -86,7 +86,7 @@ impl PlannerShared {
         let (view, shard, board) = (view.clone(), shard.clone(), Mutex::new(Board::default()));
         let (began, handle) = (Instant::now(), Handle::new());
         let shared = Arc::new(Self { view, shard, rules, hook, began, board, handle });
-        ask::serve(&shared);
+        rpc::serve(&shared);
         shared
     }
 
@@ -202,14 +202,14 @@ impl PlannerState {
         if self.led.is_empty() {
             return;
         }
-        let seen = ask::seen(self.shared.view.mesh(), &routers).await;
+        let seen = rpc::seen(self.shared.view.mesh(), &routers).await;
         let now = self.now();
         let models: Vec<ModelId> = self.led.keys().cloned().collect();
         for model in models {
-            let Some(raw) = ask::raw(&self.shared, &catalog, &model, &seen) else { continue };
+            let Some(raw) = rpc::raw(&self.shared, &catalog, &model, &seen) else { continue };
             let Some(led) = self.led.get_mut(&model) else { continue };
             if let Some(worker) = led.plan.draining().cloned()
-                && ask::is_empty(self.shared.view.mesh(), &worker).await
+                && rpc::is_empty(self.shared.view.mesh(), &worker).await
             {
                 led.plan.emptied(&worker);
             }
@@ -268,8 +268,8 @@ impl PlannerState {
         let mesh = self.shared.view.mesh();
         let result = match &outlook.decision.action {
             Action::Hold => return,
-            Action::Switch { worker, to, .. } => ask::set_role(mesh, worker, *to).await,
-            Action::Drain { worker, .. } => ask::drain(mesh, worker).await.map(|_| ()),
+            Action::Switch { worker, to, .. } => rpc::set_role(mesh, worker, *to).await,
+            Action::Drain { worker, .. } => rpc::drain(mesh, worker).await.map(|_| ()),
             Action::Scale { .. } => {
                 let leader = mesh.node();
                 let order =

@@ -17,10 +17,10 @@
 //! `max_tokens` reserves an estimate and pays for further output as it is generated. That output may overdraw the bound
 //! by [`OVERDRAFT_S`] seconds of the rate, shared among the gateways, before responses are truncated.
 //!
-//! Called by the client ([`lessee`]) and by router nodes ([`owner`]). Pure: time is an argument.
+//! Called by the client ([`client`]) and by router nodes ([`server`]). Pure: time is an argument.
 
-pub mod lessee;
-pub mod owner;
+pub mod client;
+pub mod server;
 #[cfg(test)]
 mod tests;
 

@@ -10,10 +10,10 @@ use super::BURST_S;
 use super::LEASE;
 use super::Lease;
 use super::LeaseAsk;
-use super::lessee::Lessee;
-use super::lessee::OutputLimit;
-use super::lessee::Spend;
-use super::owner::Owner;
+use super::client::Lessee;
+use super::client::OutputLimit;
+use super::client::Spend;
+use super::server::Owner;
 use super::owners;
 
 /// A well mixed number of two others (the finalizer of SplitMix64).

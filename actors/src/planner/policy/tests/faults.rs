@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use starling_ids::NodeId;
 
-use super::cluster::Cluster;
-use super::cluster::Load;
-use super::cluster::worker_seen;
+use super::simulated_cluster::Cluster;
+use super::simulated_cluster::Load;
+use super::simulated_cluster::worker_seen;
 use crate::planner::policy::Action;
 use crate::planner::policy::Baseline;
 use crate::planner::policy::Fleet;

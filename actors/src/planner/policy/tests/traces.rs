@@ -5,12 +5,12 @@ use std::time::Duration;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use super::cluster::Cluster;
-use super::cluster::Load;
+use super::simulated_cluster::Cluster;
+use super::simulated_cluster::Load;
 use crate::planner::policy::Action;
 use crate::planner::policy::Fleet;
 use crate::planner::policy::Rules;
-use crate::planner::policy::predict::PredictorKind;
+use crate::planner::policy::load_predictor::PredictorKind;
 
 const BOTH: Fleet = Fleet { both: 2, prefill: 0, decode: 0 };
 

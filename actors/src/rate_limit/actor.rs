@@ -2,12 +2,10 @@
 //!
 //! Parent: `router` supervisor. Children: none.
 //! Mailbox: one question a tenant and client at a time; a busy client asks about once a second.
-//! Owns: the buckets of [`super::quota::owner`]. Never: decides whose node owns a tenant; clients do, by rendezvous.
+//! Owns: the buckets of [`super::quota::server`]. Never: decides whose node owns a tenant; clients do, by rendezvous.
 //! If it dies: the next life begins with full buckets, which is one life of an owner more in the bound of
 //! [`super::quota`]; clients that ask meanwhile take their own part.
 
-#[cfg(test)]
-mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +26,7 @@ use starling_metrics::Metric;
 
 use super::quota::Lease;
 use super::quota::LeaseAsk;
-use super::quota::owner::Owner;
+use super::quota::server::Owner;
 use starling_protocol::endpoints;
 
 /// Longest wait for the actor; a grant takes microseconds.

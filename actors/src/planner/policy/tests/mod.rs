@@ -1,5 +1,5 @@
 //! The planner beside a model of a cluster: every trace must come to rest, and nothing may swing.
 
-mod cluster;
+mod simulated_cluster;
 mod faults;
 mod traces;

@@ -1,12 +1,12 @@
 //! A planner in a node of its own: what it sees of real requests, who leads, what its hook gets.
 
-mod hooks;
+mod scaling_hook;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::board::PlanRow;
+use super::status::PlanRow;
 use super::*;
 use crate::test_harness::Rig;
 use crate::test_harness::TestModel;

@@ -12,21 +12,21 @@ use std::time::Duration;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
-use super::fleet::Fleet;
-use super::fleet::Sides;
-use super::need;
-use super::need::Need;
-use super::need::Shape;
-use super::predict::Predictor;
-use super::rules::Mode;
-use super::rules::Rules;
-use super::window::Observation;
-use super::window::WorkerSeen;
-use super::words::Action;
-use super::words::Decision;
-use super::words::Figures;
-use super::words::Outlook;
-use super::words::rate;
+use super::capacity::Fleet;
+use super::capacity::Sides;
+use super::replica_estimate;
+use super::replica_estimate::Need;
+use super::replica_estimate::Shape;
+use super::load_predictor::Predictor;
+use super::config::Mode;
+use super::config::Rules;
+use super::observation::Observation;
+use super::observation::WorkerSeen;
+use super::decision::Action;
+use super::decision::Decision;
+use super::decision::Figures;
+use super::decision::Outlook;
+use super::decision::rate;
 use starling_protocol::disagg::Role;
 
 /// Above it what is there does not suffice.
@@ -124,7 +124,7 @@ impl Plan {
         }
         let forecast = self.predictor.next().max(rate(observation));
         let lasting = self.missed >= LASTING;
-        let need = need::need(observation, &self.shape, forecast, fleet, (&self.rules, lasting));
+        let need = replica_estimate::need(observation, &self.shape, forecast, fleet, (&self.rules, lasting));
         if known {
             self.missed = if need.ttft_missed || need.itl_missed { self.missed.saturating_add(1) } else { 0 };
             if lasting && self.missed > 0 {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use starling_ids::WorkerId;
 
-use crate::planner::hook::Hook;
-use crate::planner::hook::Order;
+use crate::planner::scaling_hook::Hook;
+use crate::planner::scaling_hook::Order;
 use crate::planner::policy::Action;
 use crate::planner::policy::Decision;
 use crate::planner::policy::Fleet;

@@ -9,11 +9,11 @@ use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::WorkerId;
 
-use super::fleet::Fleet;
-use super::fleet::Sides;
-use super::need::Need;
-use super::need::Shape;
-use super::window::Observation;
+use super::capacity::Fleet;
+use super::capacity::Sides;
+use super::replica_estimate::Need;
+use super::replica_estimate::Shape;
+use super::observation::Observation;
 use starling_protocol::disagg::Role;
 
 /// What should be done.

@@ -8,12 +8,12 @@
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::fleet::Fleet;
-use super::fleet::Sides;
-use super::rules::Rules;
+use super::capacity::Fleet;
+use super::capacity::Sides;
+use super::config::Rules;
 use super::times::Times;
-use super::window::Observation;
-use super::window::WorkerSeen;
+use super::observation::Observation;
+use super::observation::WorkerSeen;
 use starling_protocol::load::Rates;
 
 /// Looks within which what waits should be gone.

@@ -5,7 +5,7 @@
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::window::WorkerSeen;
+use super::observation::WorkerSeen;
 use starling_protocol::disagg::Role;
 
 /// Workers of a model by role.

@@ -1,6 +1,6 @@
 //! Pays for requests of tenants with a budget: from the lease in hand, or from a new one.
 //!
-//! Called by the generate loop before a request is routed. Decisions are in [`crate::rate_limit::quota::lessee`]; here are the
+//! Called by the generate loop before a request is routed. Decisions are in [`super::quota::client`]; here are the
 //! clock, the lock and the question to the owner. A request that finds the lease used up asks for the next one, and others of
 //! its tenant wait for the same answer. Bounds: one question a tenant at a time (tenants share [`DESKS`] desks), [`ASK_MAX`]
 //! for its answer, [`ASKS_MAX`] for one request.
@@ -26,9 +26,9 @@ use crate::client::Inner;
 use crate::rate_limit::quota::Lease;
 use crate::rate_limit::quota::LeaseAsk;
 use crate::rate_limit::quota::burst;
-use crate::rate_limit::quota::lessee::Lessee;
-use crate::rate_limit::quota::lessee::OutputLimit;
-use crate::rate_limit::quota::lessee::Spend;
+use super::quota::client::Lessee;
+use super::quota::client::OutputLimit;
+use super::quota::client::Spend;
 use crate::rate_limit::quota::owners;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateError;
@@ -47,7 +47,7 @@ const DESKS: usize = 64;
 
 /// See the module.
 #[derive(Debug)]
-pub(super) struct Budgets {
+pub(crate) struct Budgets {
     began: Instant,
     lessee: Mutex<Lessee>,
     hasher: RandomState,
@@ -65,7 +65,7 @@ type Frames = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
 
 /// The tokens charged for one request. Dropping it refunds the unused part of the reservation.
 #[derive(Debug)]
-pub(super) struct Charge {
+pub(crate) struct Charge {
     inner: Arc<Inner>,
     tenant: String,
     per_minute: u64,
@@ -83,7 +83,7 @@ pub(super) struct Charge {
 impl Charge {
     /// Charges output as it arrives. When the overdraft is exhausted, cancels the request and ends its unfinished
     /// choices with [`FinishReason::Length`].
-    pub(super) fn meter(mut self, frames: Frames) -> Frames {
+    pub(crate) fn meter(mut self, frames: Frames) -> Frames {
         self.generated = Some(0);
         let metered = stream::unfold((self, Some(frames)), |(mut charge, mut frames)| async move {
             let item = match &mut frames {
@@ -161,12 +161,12 @@ impl Budgets {
 }
 
 /// How a tenant's budget stands here; `None` without one.
-pub(super) fn standing(budgets: &Budgets, tenant: &str, per_minute: u64) -> Option<Standing> {
+pub(crate) fn standing(budgets: &Budgets, tenant: &str, per_minute: u64) -> Option<Standing> {
     (per_minute > 0).then(|| budgets.lessee().standing(tenant, per_minute, budgets.now()))
 }
 
 /// Pays for a request, if its tenant has a budget.
-pub(super) async fn pay(inner: &Arc<Inner>, call: &Call, context_length: u32) -> Result<Option<Charge>, GenerateError> {
+pub(crate) async fn pay(inner: &Arc<Inner>, call: &Call, context_length: u32) -> Result<Option<Charge>, GenerateError> {
     if call.budget == 0 {
         return Ok(None);
     }

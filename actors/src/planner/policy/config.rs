@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::Deserialize;
 use serde::Serialize;
 
-use super::predict::PredictorKind;
+use super::load_predictor::PredictorKind;
 
 /// What becomes of decisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
