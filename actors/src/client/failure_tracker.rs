@@ -14,15 +14,16 @@ use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
 use starling_router::workers::circuit_breaker::Breaker;
-use starling_router::retries::Retries;
+use starling_balance::RetryBudget;
+use starling_balance::RetryBudgetConfig;
 
 /// Workers remembered; more, and it begins anew.
 const KEPT_MAX: usize = 1_024;
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Seen {
     breakers: HashMap<(WorkerId, Incarnation), Breaker>,
-    retries: Retries,
+    retries: RetryBudget,
 }
 
 /// See the module.
@@ -34,7 +35,8 @@ pub(super) struct Failures {
 
 impl Default for Failures {
     fn default() -> Self {
-        Self { began: Instant::now(), seen: Mutex::default() }
+        let seen = Seen { breakers: HashMap::new(), retries: RetryBudget::new(RetryBudgetConfig::INFERENCE) };
+        Self { began: Instant::now(), seen: Mutex::new(seen) }
     }
 }
 
@@ -64,13 +66,13 @@ impl Failures {
     /// A request begins.
     pub(super) fn request(&self) {
         let now = self.now();
-        self.lock().retries.request(now);
+        self.lock().retries.deposit(now);
     }
 
     /// Takes one more try for a request; false when there have been too many.
     pub(super) fn retry(&self) -> bool {
         let now = self.now();
-        self.lock().retries.spend(now)
+        self.lock().retries.try_withdraw(now)
     }
 
     fn now(&self) -> Duration {

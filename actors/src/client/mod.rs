@@ -13,7 +13,6 @@ mod generate;
 mod dispatcher;
 mod migration;
 mod error_classification;
-mod local_load;
 mod route_request;
 mod routing;
 mod response_stream;
@@ -33,7 +32,7 @@ use crate::indexer::handle::Knowledge;
 use crate::catalog::cache::View;
 use tokenizer_cache::Bundles;
 use failure_tracker::Failures;
-use local_load::OwnLoad;
+use starling_balance::InFlightCounts;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ServedModel;
 use starling_protocol::rate_limit::Standing;
@@ -54,7 +53,7 @@ impl ClusterClient {
             view,
             knowledge,
             bundles: Bundles::default(),
-            own: OwnLoad::default(),
+            own: InFlightCounts::default(),
             failures: Failures::default(),
             budgets: Arc::default(),
         };

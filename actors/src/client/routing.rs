@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::state::Inner;
 use super::error_classification::Tries;
-use super::local_load::OwnGuard;
+use starling_balance::InFlightGuard;
 use crate::indexer::handle::WorkerStatus;
 use crate::router::LEAVE;
 use starling_protocol::decision::Receipt;
@@ -33,7 +33,7 @@ use starling_protocol::routing::RouteRequest;
 use starling_protocol::routing::WISHES;
 use starling_router::catalog::Catalog;
 use starling_router::catalog::CatalogWorker;
-use starling_router::fallback::two_choices;
+use starling_balance::PickStrategy;
 use starling_router::workers::admission::best_effort_limit;
 use starling_router::sharding::rendezvous::rank;
 use starling_router::sharding::rendezvous::slot_of;
@@ -68,7 +68,7 @@ pub(super) struct Routed {
 pub(super) struct Hold {
     /// The shard's reservation; its end gives it back. `None` without a shard.
     reservation: Option<Line>,
-    _own: OwnGuard,
+    _own: InFlightGuard<(WorkerId, Incarnation)>,
 }
 
 /// The open stream to a shard; its end says that nothing more is wanted.
@@ -237,7 +237,7 @@ fn choose(inner: &Inner, catalog: &Catalog, ask: &RouteRequest) -> Option<RouteR
     }
     if ask.best_effort {
         workers.retain(|worker| {
-            inner.own.of(&worker.id, worker.incarnation) + ask.choices <= best_effort_limit(worker.limits.sequences_max)
+            inner.own.get(&(worker.id.clone(), worker.incarnation)) + ask.choices <= best_effort_limit(worker.limits.sequences_max)
         });
     }
     let lives = workers.iter().map(|worker| (&worker.id, worker.incarnation));
@@ -246,19 +246,19 @@ fn choose(inner: &Inner, catalog: &Catalog, ask: &RouteRequest) -> Option<RouteR
         None => vec![None; workers.len()],
     };
     let loads: Vec<u32> = workers.iter().zip(known).map(|(worker, status)| last_load(inner, worker, status)).collect();
-    let chosen = workers.get(two_choices(&loads, rand::random())?)?;
+    let chosen = workers.get(PickStrategy::PowerOfTwoChoices(rand::random()).pick(loads.len(), |index| loads[index])?)?;
     let (worker, incarnation) = (chosen.id.clone(), chosen.incarnation);
     Some(RouteReply { worker, incarnation, hit_blocks: 0, source: None, receipt: None })
 }
 
 fn last_load(inner: &Inner, worker: &CatalogWorker, status: Option<WorkerStatus>) -> u32 {
-    let own = inner.own.of(&worker.id, worker.incarnation);
+    let own = inner.own.get(&(worker.id.clone(), worker.incarnation));
     let reported = status.and_then(|status| status.report).map(|(_, report)| report.load);
     own.max(reported.map_or(0, |load| load.running.saturating_add(load.waiting)))
 }
 
 fn routed(inner: &Inner, reply: RouteReply, reservation: Option<Line>) -> Routed {
     let RouteReply { worker, incarnation, hit_blocks, source, receipt } = reply;
-    let hold = Hold { reservation, _own: inner.own.count(&worker, incarnation) };
+    let hold = Hold { reservation, _own: inner.own.track((worker.clone(), incarnation)) };
     Routed { worker, incarnation, hit_blocks, source, receipt, hold }
 }

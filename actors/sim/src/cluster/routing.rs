@@ -12,7 +12,7 @@ use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use starling_kv::hash::block_hashes;
 use starling_router::core::decision::Decision;
-use starling_router::fallback::two_choices;
+use starling_balance::PickStrategy;
 use starling_router::core::dispatch;
 use starling_router::core::dispatch::Caches;
 use starling_router::core::dispatch::Waits;
@@ -201,7 +201,7 @@ impl Cluster<'_> {
         };
         let loads: Vec<u32> = self.heard.iter().enumerate().map(load).collect();
         let draw = mix(self.setup.seed ^ 0xfa11, request as u64);
-        let Some(worker) = two_choices(&loads, (draw as u32, (draw >> 32) as u32)) else { return };
+        let Some(worker) = PickStrategy::PowerOfTwoChoices(draw).pick(loads.len(), |index| loads[index]) else { return };
         self.live[request].served.worker = worker;
         self.send(request, 1);
     }

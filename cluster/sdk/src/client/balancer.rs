@@ -3,7 +3,6 @@
 //! Called by [`crate::Client`] for each try. Bounds: one count an instance with open requests; the instances of one
 //! snapshot, kept so that they are not put together for each call.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::PoisonError;
@@ -12,7 +11,6 @@ use std::sync::atomic::Ordering;
 
 use starling_ids::EndpointName;
 
-use crate::client::budget::RetryBudget;
 use crate::discovery::instances::RESERVED;
 use crate::error::DirectoryFault;
 use crate::discovery::instances;
@@ -23,42 +21,21 @@ use crate::client::picker::Picker;
 use crate::client::picker::callable;
 use starling_cluster::discovery::Snapshot;
 use starling_ids::suggest;
-
-/// Open requests by instance.
-#[derive(Debug, Default)]
-struct Counts(Mutex<HashMap<InstanceId, usize>>);
-
-impl Counts {
-    fn change<T>(&self, change: impl FnOnce(&mut HashMap<InstanceId, usize>) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-}
+use starling_balance::RetryBudget;
+use starling_balance::RetryBudgetConfig;
+use std::time::Duration;
+use starling_balance::InFlightCounts;
+use starling_balance::InFlightGuard;
 
 /// One open request; counted until it is dropped.
-#[derive(Debug)]
-pub(crate) struct InFlight {
-    counts: Arc<Counts>,
-    pub(crate) instance: InstanceId,
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.counts.change(|counts| {
-            if let Some(open) = counts.get_mut(&self.instance) {
-                *open = open.saturating_sub(1);
-                if *open == 0 {
-                    counts.remove(&self.instance);
-                }
-            }
-        });
-    }
-}
+pub(crate) type InFlight = InFlightGuard<InstanceId>;
 
 /// Shared by an endpoint, its clones and their clients.
 #[derive(Debug)]
 pub(crate) struct Shared {
-    counts: Arc<Counts>,
-    pub(crate) budget: RetryBudget,
+    counts: InFlightCounts<InstanceId>,
+    /// Has no time-based refill, so it needs no clock.
+    budget: Mutex<RetryBudget>,
     turn: AtomicUsize,
     known: Mutex<Option<Known>>,
 }
@@ -73,13 +50,23 @@ impl Shared {
     /// Begins with some turn, so that programs that start together do not all ask the first instance.
     pub(crate) fn new() -> Arc<Self> {
         let turn = AtomicUsize::new(usize::from(rand::random::<u16>()));
-        Arc::new(Self { counts: Arc::default(), budget: RetryBudget::default(), turn, known: Mutex::default() })
+        let budget = Mutex::new(RetryBudget::new(RetryBudgetConfig::RPC));
+        Arc::new(Self { counts: InFlightCounts::default(), budget, turn, known: Mutex::default() })
     }
 
     /// Counts a request as open there.
     pub(crate) fn in_flight(&self, instance: &InstanceId) -> InFlight {
-        self.counts.change(|counts| *counts.entry(instance.clone()).or_insert(0) += 1);
-        InFlight { counts: self.counts.clone(), instance: instance.clone() }
+        self.counts.track(instance.clone())
+    }
+
+    /// Credits a successful call to the retry budget.
+    pub(crate) fn record_success(&self) {
+        self.budget.lock().unwrap_or_else(PoisonError::into_inner).deposit(Duration::ZERO);
+    }
+
+    /// Debits one retry. Returns `false` if the budget is exhausted.
+    pub(crate) fn try_retry(&self) -> bool {
+        self.budget.lock().unwrap_or_else(PoisonError::into_inner).try_withdraw(Duration::ZERO)
     }
 
     fn known(&self, snapshot: Arc<Snapshot>, endpoint: &EndpointName) -> Arc<[Arc<InstanceView>]> {
@@ -107,11 +94,8 @@ impl Shared {
             return Err(unknown(snapshot, endpoint));
         }
         let untried = known.iter().filter(|view| !tried.contains(&view.id)).cloned();
-        let candidates: Vec<Candidate> = self.counts.change(|counts| {
-            let open = |id: &InstanceId| counts.get(id).copied().unwrap_or(0);
-            let candidate = |instance: Arc<InstanceView>| Candidate { in_flight: open(&instance.id), instance };
-            callable(untried).into_iter().map(candidate).collect()
-        });
+        let candidate = |instance: Arc<InstanceView>| Candidate { in_flight: self.counts.get(&instance.id) as usize, instance };
+        let candidates: Vec<Candidate> = callable(untried).into_iter().map(candidate).collect();
         // A retry takes nobody's turn: else one that refuses would be the first of every call.
         let turn = self.turn.fetch_add(usize::from(tried.is_empty()), Ordering::Relaxed);
         match picker.pick(&candidates, turn, rand::random()) {

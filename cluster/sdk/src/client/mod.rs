@@ -1,11 +1,10 @@
 //! Calls an endpoint: chooses an instance, sends, retries what was surely not begun.
 //!
 //! Called by programs through [`crate::Endpoint::client`]. A retry goes to another instance, within the call's
-//! deadline, the number of tries and the endpoint's [`crate::client::budget::RetryBudget`]. Never: retries after the first
+//! deadline, the number of tries and the endpoint's [`starling_balance::RetryBudget`]. Never: retries after the first
 //! answer, or a request that was wrong.
 
 pub(crate) mod balancer;
-pub(crate) mod budget;
 pub(crate) mod picker;
 pub(crate) mod response_stream;
 
@@ -238,7 +237,7 @@ where
             if inactivity.is_some() {
                 rx.set_inactivity(inactivity);
             }
-            let instance = in_flight.instance.clone();
+            let instance = in_flight.instance().clone();
             Ok(Duplex::new(instance, Sender::new(tx), Receiver::new(rx), in_flight))
         })
         .await
@@ -259,7 +258,7 @@ where
                 Err(fault) => return Err(last.unwrap_or(fault.into())),
             };
             if attempt > 0 {
-                if !self.shared.budget.spend() {
+                if !self.shared.try_retry() {
                     break;
                 }
                 metrics::counter!(Metric::ProgramRetries.name()).increment(1);
@@ -275,7 +274,7 @@ where
             };
             match outcome {
                 Ok(answer) => {
-                    self.shared.budget.earned();
+                    self.shared.record_success();
                     return Ok(answer);
                 }
                 Err(error) if self.worth_another_try(&error) => last = Some(error),

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use crate::discovery::instances::InstanceView;
 use starling_cluster::discovery::Routable;
+use starling_balance::PickStrategy;
 
 /// An instance that may be chosen.
 #[derive(Debug, Clone)]
@@ -52,15 +53,13 @@ impl Picker {
             return None;
         }
         let count = candidates.len();
-        match self {
-            Self::RoundRobin => Some(turn % count),
-            Self::Random => usize::try_from(chance % count as u64).ok(),
-            Self::LeastInFlight => {
-                let by_load = |step: &usize| candidates[(turn + step) % count].in_flight;
-                (0..count).min_by_key(by_load).map(|step| (turn + step) % count)
-            }
-            Self::Custom(choose) => choose(candidates).filter(|at| *at < count),
-        }
+        let strategy = match self {
+            Self::RoundRobin => PickStrategy::RoundRobin(turn),
+            Self::Random => PickStrategy::Random(chance),
+            Self::LeastInFlight => PickStrategy::LeastLoaded(turn),
+            Self::Custom(choose) => return choose(candidates).filter(|at| *at < count),
+        };
+        strategy.pick(count, |index| candidates[index].in_flight)
     }
 }
 

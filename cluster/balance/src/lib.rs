@@ -1,0 +1,14 @@
+//! Client-side load balancing shared by the SDK client, the LLM client and the simulator.
+//!
+//! Performs no I/O: callers supply the time and random numbers.
+#![forbid(unsafe_code)]
+
+mod in_flight;
+mod picker;
+mod retry_budget;
+
+pub use in_flight::InFlightCounts;
+pub use in_flight::InFlightGuard;
+pub use picker::PickStrategy;
+pub use retry_budget::RetryBudget;
+pub use retry_budget::RetryBudgetConfig;
