@@ -32,6 +32,8 @@ use starling_cluster::transport::stream::Fault;
 use starling_cluster::transport::stream::FaultKind;
 use crate::server::registration::ServeError;
 use crate::server::registration::ServedEndpoint;
+use crate::server::admission::Gate;
+use crate::server::drain::DrainState;
 
 /// Requests that one endpoint works on at a time, unless set otherwise.
 pub(crate) const IN_FLIGHT_MAX: usize = 4_096;
@@ -103,7 +105,10 @@ impl<Req, Resp> std::fmt::Debug for Endpoint<Req, Resp> {
 }
 
 impl<Req, Resp> Endpoint<Req, Resp> {
-    pub(crate) fn new(mesh: &Mesh, name: EndpointName) -> Self {
+    /// Creates an endpoint from its full name. Unlike [`crate::Mesh::namespace`], this accepts the `starling` namespace,
+    /// which is meant for Starling's own services.
+    #[must_use]
+    pub fn new(mesh: &Mesh, name: EndpointName) -> Self {
         let (labels, in_flight_max, shared) = (BTreeMap::new(), IN_FLIGHT_MAX, Shared::new());
         Self { mesh: mesh.clone(), name, labels, in_flight_max, shared, _of: PhantomData }
     }
@@ -161,6 +166,19 @@ where
         Fut: Future<Output = Result<Resp, Fault>> + Send + 'static,
     {
         self.register(handlers::unary(handler))
+    }
+
+    /// Serves unary requests until the node stops, without a directory entry. Replaces any handler of the same name.
+    ///
+    /// The endpoint adds no gossip traffic and does not affect the node's lifecycle state. Callers address it with
+    /// [`Client::on_node`].
+    pub fn serve_unlisted<F, Fut>(&self, handler: F)
+    where
+        F: Fn(Req) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<Resp, Fault>> + Send + 'static,
+    {
+        let handler = DrainState::of(&self.mesh).door(&self.mesh, Gate::new(self.in_flight_max), handlers::unary(handler));
+        self.mesh.endpoints().serve(self.name.clone(), Arc::new(handler));
     }
 
     /// Answers each request with a stream of values; [`crate::emit`] writes one like a loop. The future decides

@@ -44,6 +44,7 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::Advice;
 use starling_cluster::transport::stream::Context;
 use starling_cluster::transport::stream::Opened;
+use starling_ids::NodeId;
 
 /// Time allowed for a call, unless set otherwise.
 const DEADLINE: Duration = Duration::from_secs(30);
@@ -52,12 +53,20 @@ const TRIES: u32 = 3;
 
 type Adjust = dyn Fn(&mut Context) + Send + Sync;
 
+/// Where a client sends its calls.
+#[derive(Clone)]
+enum Target {
+    Any,
+    Instance(InstanceId),
+    Node(NodeId),
+}
+
 /// Calls the instances of one endpoint. Cheap to clone. All clients of one [`crate::Endpoint`] value and its clones share
 /// turns, counts and the retry budget.
 pub struct Client<Req, Resp> {
     mesh: Mesh,
     endpoint: EndpointName,
-    direct: Option<InstanceId>,
+    target: Target,
     picker: Picker,
     deadline: Duration,
     inactivity: Option<Duration>,
@@ -73,7 +82,7 @@ impl<Req, Resp> Clone for Client<Req, Resp> {
         Self {
             mesh: self.mesh.clone(),
             endpoint: self.endpoint.clone(),
-            direct: self.direct.clone(),
+            target: self.target.clone(),
             picker: self.picker.clone(),
             deadline: self.deadline,
             inactivity: self.inactivity,
@@ -98,7 +107,7 @@ impl<Req, Resp> Client<Req, Resp> {
         Self {
             mesh: mesh.clone(),
             endpoint,
-            direct: None,
+            target: Target::Any,
             picker: Picker::default(),
             deadline: DEADLINE,
             inactivity: None,
@@ -113,7 +122,15 @@ impl<Req, Resp> Client<Req, Resp> {
     /// This instance and no other. Never retried elsewhere.
     #[must_use]
     pub fn direct(mut self, instance: &InstanceId) -> Self {
-        self.direct = Some(instance.clone());
+        self.target = Target::Instance(instance.clone());
+        self
+    }
+
+    /// Sends every call to the current incarnation of `node`, whether or not the directory lists the endpoint there.
+    /// Calls are not retried.
+    #[must_use]
+    pub fn on_node(mut self, node: &NodeId) -> Self {
+        self.target = Target::Node(node.clone());
         self
     }
 
@@ -268,9 +285,12 @@ where
             let context = Context { attempt: number, time_left, ..context.clone() };
             let in_flight = self.shared.in_flight(&instance);
             let InstanceId { node, incarnation, endpoint } = &instance;
-            let outcome = match self.mesh.open(node, *incarnation, endpoint, context, body.clone()).await {
-                Ok(opened) => finish(opened, in_flight).await,
-                Err(error) => Err(error.into()),
+            // `open` applies the timeout to connecting and to the request separately; bound their sum.
+            let open = self.mesh.open(node, *incarnation, endpoint, context, body.clone());
+            let outcome = match tokio::time::timeout(time_left, open).await {
+                Ok(Ok(opened)) => finish(opened, in_flight).await,
+                Ok(Err(error)) => Err(error.into()),
+                Err(_) => Err(RequestFault::Deadline.into()),
             };
             match outcome {
                 Ok(answer) => {
@@ -291,11 +311,17 @@ where
     }
 
     fn choose(&self, tried: &[InstanceId]) -> Result<InstanceId, DirectoryFault> {
-        let Some(direct) = &self.direct else {
-            return self.shared.choose(&self.mesh.current(), &self.endpoint, &self.picker, tried);
+        let direct = match &self.target {
+            Target::Any => return self.shared.choose(&self.mesh.current(), &self.endpoint, &self.picker, tried),
+            Target::Instance(instance) => instance.clone(),
+            Target::Node(node) => {
+                let snapshot = self.mesh.snapshot();
+                let view = snapshot.node(node).ok_or_else(|| DirectoryFault::Down(node.clone()))?;
+                InstanceId { endpoint: self.endpoint.clone(), node: node.clone(), incarnation: view.record.incarnation }
+            }
         };
         let again = DirectoryFault::NoneServing { endpoint: direct.endpoint.clone(), listed: 1 };
-        if tried.is_empty() { Ok(direct.clone()) } else { Err(again) }
+        if tried.is_empty() { Ok(direct) } else { Err(again) }
     }
 }
 

@@ -92,3 +92,18 @@ async fn a_watcher_that_slept_through_hundreds_of_changes_is_brought_up_to_date_
     within("the watch ends with its node", rest).await;
     nodes.leave().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unlisted_endpoint_is_reachable_only_by_node() {
+    let nodes = Nodes::new(2).await;
+    endpoint::<u32, u32>(nodes.a(), "double").serve_unlisted(|number| async move { Ok(number * 2) });
+    assert!(nodes.a().list_instances().is_empty());
+    for caller in &nodes.all {
+        let client = endpoint::<u32, u32>(caller, "double").client();
+        assert!(matches!(client.unary(&1).await, Err(CallError::Directory(DirectoryFault::Unknown { .. }))));
+        assert_eq!(client.clone().on_node(nodes.a().node()).unary(&21).await, Ok(42));
+        let absent = starling_ids::NodeId::new("absent").unwrap();
+        assert_eq!(client.on_node(&absent).unary(&1).await, Err(DirectoryFault::Down(absent).into()));
+    }
+    nodes.leave().await;
+}
