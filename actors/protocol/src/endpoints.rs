@@ -26,6 +26,18 @@ pub fn router_route() -> EndpointName {
     valid("starling/router/route")
 }
 
+/// Grants leases on a tenant's token quota.
+#[must_use]
+pub fn router_quota() -> EndpointName {
+    valid("starling/router/quota")
+}
+
+/// Reports a router's traffic counters to planners.
+#[must_use]
+pub fn router_traffic() -> EndpointName {
+    valid("starling/router/traffic")
+}
+
 /// The index in a worker's generate endpoint; `None` of any other name.
 #[must_use]
 pub fn worker_index(endpoint: &EndpointName) -> Option<u16> {
@@ -46,15 +58,9 @@ pub const OP_RECEIPTS: &str = "router/receipts";
 /// `Vec<(ModelId, Duration, Receipt)>`, newest first, with how long ago each was taken.
 pub const OP_NEWEST: &str = "router/newest";
 
-/// The operation of a router node that tells what came and went: takes nothing, answers `SeenAll`.
-pub const OP_SEEN: &str = "router/seen";
-
 /// The operation of a router node that tells what its planner said last: takes nothing, answers `Vec<PlanRow>`, a row for each
 /// model that it leads.
 pub const OP_PLAN: &str = "planner/plan";
-
-/// The operation of a router node that grants tokens of a tenant's budget: takes `LeaseAsk`, answers `Lease`.
-pub const OP_BUDGET: &str = "router/budget";
 
 /// The operation of a worker node that tells the caches of its workers: takes nothing, answers `Vec<CacheRow>`.
 pub const OP_CACHES: &str = "worker/caches";

@@ -15,7 +15,7 @@ use super::request::Call;
 use super::response_stream::GenerateStream;
 use super::state::Inner;
 use crate::catalog::cache::REACH_WAIT;
-use crate::rate_limit::limiter::pay;
+use crate::rate_limit::limiter::ChargeRequest;
 use super::dispatcher::Journey;
 use super::route_request::Hashing;
 use starling_protocol::constraints::Wishes;
@@ -29,7 +29,14 @@ pub(super) async fn generate(inner: &Arc<Inner>, mut call: Call) -> Result<Gener
     inner.view.reach(&call.spec.model, deadline.min(Instant::now() + REACH_WAIT)).await;
     let ServedModel { card, version, .. } = select_version(inner, &call)?;
     call.spec.version = Some(version);
-    let paid = timeout_at(deadline, pay(inner, &call, card.context_length)).await;
+    let request = ChargeRequest {
+        tenant: &call.tenant,
+        per_minute: call.budget,
+        spec: &call.spec,
+        part: &call.part,
+        context_length: card.context_length,
+    };
+    let paid = timeout_at(deadline, inner.budgets.pay(request)).await;
     let charge = paid.map_err(|_| GenerateError::Deadline)??;
     let hashing = Hashing::of(&call.spec, &card);
     let ask = hashing.question(&call);

@@ -20,7 +20,7 @@ mod response_stream;
 use crate::catalog::cache::REACH_WAIT;
 pub use request::Call;
 use state::Inner;
-use crate::rate_limit::limiter;
+use crate::rate_limit::limiter::Budgets;
 use std::sync::Arc;
 
 use starling_ids::ModelId;
@@ -50,12 +50,12 @@ impl ClusterClient {
     #[must_use]
     pub fn new(view: Arc<View>, knowledge: Option<Arc<Knowledge>>) -> Self {
         let inner = Inner {
+            budgets: Budgets::new(view.clone()),
             view,
             knowledge,
             bundles: Bundles::default(),
             own: InFlightCounts::default(),
             failures: Failures::default(),
-            budgets: Arc::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -81,7 +81,7 @@ impl ClusterClient {
     /// How a tenant's budget of so many tokens per minute stands, by what this client knows; `None` without a budget.
     #[must_use]
     pub fn budget(&self, tenant: &str, per_minute: u64) -> Option<Standing> {
-        limiter::standing(&self.inner.budgets, tenant, per_minute)
+        self.inner.budgets.standing(tenant, per_minute)
     }
 
     /// Over how many shards the decisions about a model are spread.

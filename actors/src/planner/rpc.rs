@@ -27,6 +27,7 @@ use starling_protocol::disagg::Role;
 use starling_protocol::endpoints;
 use starling_router::catalog::Catalog;
 use starling_router::catalog::CatalogWorker;
+use starling_sdk::Endpoint;
 
 /// Longest wait for one answer.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -40,17 +41,19 @@ pub(super) type SeenBy = BTreeMap<NodeId, Option<SeenAll>>;
 pub(super) fn serve(shared: &Arc<PlannerShared>) {
     let mesh = shared.view.mesh().clone();
     let own = shared.clone();
-    let seen = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
-        let restarting = || Fault::new(FaultKind::Unavailable, "the router shard is starting");
-        let answer = own.shard.seen().ok_or_else(restarting).and_then(|seen| encode(&seen));
-        Box::pin(std::future::ready(answer))
-    };
-    mesh.serve_op(endpoints::OP_SEEN, Arc::new(seen));
+    traffic_endpoint(&mesh).serve_unlisted(move |()| {
+        let shard = own.shard.clone();
+        async move { shard.seen().ok_or_else(|| Fault::new(FaultKind::Unavailable, "the router shard is starting")) }
+    });
     let own = shared.clone();
     let rows = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
         Box::pin(std::future::ready(encode(&own.rows())))
     };
     mesh.serve_op(endpoints::OP_PLAN, Arc::new(rows));
+}
+
+fn traffic_endpoint(mesh: &Mesh) -> Endpoint<(), SeenAll> {
+    Endpoint::new(mesh, endpoints::router_traffic())
 }
 
 fn encode<T: Serialize>(value: &T) -> Result<Bytes, Fault> {
@@ -61,10 +64,8 @@ fn encode<T: Serialize>(value: &T) -> Result<Bytes, Fault> {
 /// Asks every router what it has seen.
 pub(super) async fn seen(mesh: &Mesh, routers: &[NodeId]) -> SeenBy {
     let ask = |router: NodeId| async move {
-        let answer = mesh.call(&router, endpoints::OP_SEEN, Bytes::new(), ANSWER_MAX).await;
-        let told = answer.map_err(|fault| fault.to_string());
-        let told = told.and_then(|bytes| rmp_serde::from_slice(&bytes).map_err(|error| error.to_string()));
-        let told = told.inspect_err(|error| tracing::debug!(%router, error, "a router does not tell what it has seen"));
+        let told = traffic_endpoint(mesh).client().on_node(&router).deadline(ANSWER_MAX).unary(&()).await;
+        let told = told.inspect_err(|error| tracing::debug!(%router, %error, "a router does not tell what it has seen"));
         (router, told.ok())
     };
     futures::stream::iter(routers.iter().cloned().map(ask)).buffer_unordered(ASKED_AT_ONCE).collect().await

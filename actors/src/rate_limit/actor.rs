@@ -6,13 +6,9 @@
 //! If it dies: the next life begins with full buckets, which is one life of an owner more in the bound of
 //! [`super::quota`]; clients that ask meanwhile take their own part.
 
-
-use std::sync::Arc;
 use std::time::Duration;
 use std::time::Instant;
 
-use bytes::Bytes;
-use futures::future::BoxFuture;
 use ractor::Actor;
 use ractor::ActorProcessingErr;
 use ractor::ActorRef;
@@ -21,13 +17,13 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
 use starling_cluster::transport::stream::Fault;
 use starling_cluster::transport::stream::FaultKind;
-use starling_ids::NodeId;
 use starling_metrics::Metric;
 
 use super::quota::Lease;
 use super::quota::LeaseAsk;
 use super::quota::server::Owner;
 use starling_protocol::endpoints;
+use starling_sdk::Endpoint;
 
 /// Longest wait for the actor; a grant takes microseconds.
 const GRANT_MAX: Duration = Duration::from_secs(1);
@@ -83,16 +79,15 @@ impl Actor for BudgetOwner {
 /// Answers the questions of other nodes and of this one.
 pub(crate) fn serve(mesh: &Mesh, handle: &Handle<BudgetMsg>) {
     let handle = handle.clone();
-    let answer = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
+    lease_endpoint(mesh).serve_unlisted(move |request| {
         let handle = handle.clone();
-        Box::pin(async move {
-            let ask =
-                rmp_serde::from_slice(&body).map_err(|error| Fault::new(FaultKind::Invalid, error.to_string()))?;
-            let lease = handle.call(|reply| BudgetMsg::Lease(ask, reply), GRANT_MAX).await;
-            let lease = lease.map_err(|error| Fault::new(FaultKind::Unavailable, error.to_string()))?;
-            let bytes = rmp_serde::to_vec(&lease);
-            bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
-        })
-    };
-    mesh.serve_op(endpoints::OP_BUDGET, Arc::new(answer));
+        async move {
+            let lease = handle.call(|reply| BudgetMsg::Lease(request, reply), GRANT_MAX).await;
+            lease.map_err(|error| Fault::new(FaultKind::Unavailable, error.to_string()))
+        }
+    });
+}
+
+pub(super) fn lease_endpoint(mesh: &Mesh) -> Endpoint<LeaseAsk, Lease> {
+    Endpoint::new(mesh, endpoints::router_quota())
 }

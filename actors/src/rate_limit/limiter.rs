@@ -21,8 +21,6 @@ use starling_cluster::discovery::InstanceKind;
 use starling_metrics::Metric;
 use starling_protocol::sampling::FinishReason;
 
-use crate::client::Call;
-use crate::client::Inner;
 use crate::rate_limit::quota::Lease;
 use crate::rate_limit::quota::LeaseAsk;
 use crate::rate_limit::quota::burst;
@@ -30,10 +28,14 @@ use super::quota::client::Lessee;
 use super::quota::client::OutputLimit;
 use super::quota::client::Spend;
 use crate::rate_limit::quota::owners;
-use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::rate_limit::Standing;
+use crate::catalog::cache::View;
+use super::actor::lease_endpoint;
+use starling_protocol::generate::BatchPart;
+use starling_protocol::generate::GenerateSpec;
+use starling_sdk::Client;
 
 /// Longest wait for an owner's answer; then this client takes its own part.
 const ASK_MAX: Duration = Duration::from_millis(1_500);
@@ -48,17 +50,22 @@ const DESKS: usize = 64;
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Budgets {
+    view: Arc<View>,
+    leases: Client<LeaseAsk, Lease>,
     began: Instant,
     lessee: Mutex<Lessee>,
     hasher: RandomState,
     desks: Vec<tokio::sync::Mutex<()>>,
 }
 
-impl Default for Budgets {
-    fn default() -> Self {
-        let desks = std::iter::repeat_with(tokio::sync::Mutex::default).take(DESKS).collect();
-        Self { began: Instant::now(), lessee: Mutex::default(), hasher: RandomState::new(), desks }
-    }
+/// The parts of a request that determine its charge.
+pub(crate) struct ChargeRequest<'a> {
+    pub(crate) tenant: &'a str,
+    /// The tenant's limit in tokens per minute; 0 means unlimited.
+    pub(crate) per_minute: u64,
+    pub(crate) spec: &'a GenerateSpec,
+    pub(crate) part: &'a BatchPart,
+    pub(crate) context_length: u32,
 }
 
 type Frames = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
@@ -66,7 +73,7 @@ type Frames = BoxStream<'static, Result<GenerateFrame, GenerateError>>;
 /// The tokens charged for one request. Dropping it refunds the unused part of the reservation.
 #[derive(Debug)]
 pub(crate) struct Charge {
-    inner: Arc<Inner>,
+    budgets: Arc<Budgets>,
     tenant: String,
     per_minute: u64,
     prompt: u64,
@@ -118,8 +125,8 @@ impl Charge {
             return true;
         }
         self.reserved = generated;
-        let budgets = &self.inner.budgets;
-        let share = self.per_minute / *self.gateways.get_or_insert_with(|| count_gateways(&self.inner)) as u64;
+        let budgets = &self.budgets;
+        let share = self.per_minute / *self.gateways.get_or_insert_with(|| budgets.count_gateways()) as u64;
         budgets.lessee().charge_output(&self.tenant, excess, budgets.now());
         let is_due = || budgets.lessee().is_renewal_due(&self.tenant, share, budgets.now());
         if !is_due() {
@@ -128,7 +135,7 @@ impl Charge {
         let _renewal = budgets.lock_renewal(&self.tenant).await;
         if is_due() {
             let request = budgets.lessee().lease_request(&self.tenant, self.per_minute, budgets.now());
-            Box::pin(renew(&self.inner, &request)).await;
+            Box::pin(budgets.renew(&request)).await;
         }
         !budgets.lessee().is_overdrawn(&self.tenant, share)
     }
@@ -136,8 +143,8 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let now = self.inner.budgets.now();
-        let mut lessee = self.inner.budgets.lessee();
+        let now = self.budgets.now();
+        let mut lessee = self.budgets.lessee();
         match self.generated {
             Some(generated) => lessee.settle(&self.tenant, self.reserved, generated, now),
             None => lessee.refund(&self.tenant, self.prompt + self.reserved, now),
@@ -146,6 +153,93 @@ impl Drop for Charge {
 }
 
 impl Budgets {
+    pub(crate) fn new(view: Arc<View>) -> Arc<Self> {
+        let leases = lease_endpoint(view.mesh()).client().deadline(ASK_MAX);
+        let desks = std::iter::repeat_with(tokio::sync::Mutex::default).take(DESKS).collect();
+        Arc::new(Self { view, leases, began: Instant::now(), lessee: Mutex::default(), hasher: RandomState::new(), desks })
+    }
+
+    /// How a tenant's budget stands here; `None` without one.
+    pub(crate) fn standing(&self, tenant: &str, per_minute: u64) -> Option<Standing> {
+        (per_minute > 0).then(|| self.lessee().standing(tenant, per_minute, self.now()))
+    }
+
+    /// Pays for a request, if its tenant has a budget.
+    pub(crate) async fn pay(self: &Arc<Self>, request: ChargeRequest<'_>) -> Result<Option<Charge>, GenerateError> {
+        let ChargeRequest { tenant, per_minute, spec, part, context_length } = request;
+        if per_minute == 0 {
+            return Ok(None);
+        }
+        let prompt = if part.prompt_charged { 0 } else { spec.prompt.len() as u64 };
+        let limit = OutputLimit {
+            tokens: u64::from(spec.stop.tokens_max),
+            fills_context: spec.prompt.len() + spec.stop.tokens_max as usize >= context_length as usize,
+        };
+        self.lessee().set_limit(tenant, per_minute, self.now());
+        let reserved = u64::from(spec.choices) * self.lessee().reservation(tenant, per_minute, limit, self.now());
+        if part.best_effort && spec.choices > 1 && reserved as f64 > burst(per_minute as f64) {
+            // The gateway then dispatches the choices one by one, each with its own admission check.
+            return Err(GenerateError::Overloaded { retry_after_ms: AGAIN_MS });
+        }
+        let (mut turn, mut asks) = (None, 0);
+        loop {
+            let spend = self.lessee().spend(tenant, prompt + reserved, self.now());
+            match spend {
+                Spend::Paid => break,
+                Spend::Denied(wait) => return Err(refused(tenant, wait.as_millis())),
+                Spend::Ask { .. } if turn.is_none() => {
+                    // Whoever was before may have brought enough, so look again.
+                    turn = Some(self.lock_renewal(tenant).await);
+                }
+                Spend::Ask { .. } if asks == ASKS_MAX => return Err(refused(tenant, u128::from(AGAIN_MS))),
+                Spend::Ask { want, .. } => {
+                    asks += 1;
+                    let ask = LeaseAsk { want, ..self.lessee().lease_request(tenant, per_minute, self.now()) };
+                    self.renew(&ask).await;
+                }
+            }
+        }
+        Ok(Some(Charge {
+            budgets: self.clone(),
+            tenant: tenant.to_owned(),
+            per_minute,
+            prompt,
+            reserved,
+            generated: None,
+            unfinished: (0..spec.choices).collect(),
+            gateways: None,
+        }))
+    }
+
+    /// Asks the owner for the next lease; without one, takes this client's own part.
+    async fn renew(&self, ask: &LeaseAsk) {
+        let asked = self.now();
+        if let Some(lease) = self.lease(ask).await {
+            self.lessee().leased(&ask.tenant, lease, asked);
+            return;
+        }
+        metrics::counter!(Metric::BudgetLeases.name(), "outcome" => "alone").increment(1);
+        let gateways = self.count_gateways();
+        self.lessee().alone(&ask.tenant, ask.per_minute, gateways, self.now());
+    }
+
+    fn count_gateways(&self) -> usize {
+        self.view.mesh().snapshot().routable(InstanceKind::Gateway).count().max(1)
+    }
+
+    async fn lease(&self, ask: &LeaseAsk) -> Option<Lease> {
+        let catalog = self.view.catalog();
+        let live = if catalog.routers.is_empty() { &catalog.routers_suspect } else { &catalog.routers };
+        let owner = owners(&ask.tenant, live.clone()).into_iter().next()?;
+        match self.leases.clone().on_node(&owner).unary(ask).await {
+            Ok(lease) => Some(lease),
+            Err(error) => {
+                tracing::debug!(%owner, %error, "the owner of a tenant's budget gave no lease");
+                None
+            }
+        }
+    }
+
     fn now(&self) -> Duration {
         self.began.elapsed()
     }
@@ -157,91 +251,6 @@ impl Budgets {
 
     fn lessee(&self) -> MutexGuard<'_, Lessee> {
         self.lessee.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// How a tenant's budget stands here; `None` without one.
-pub(crate) fn standing(budgets: &Budgets, tenant: &str, per_minute: u64) -> Option<Standing> {
-    (per_minute > 0).then(|| budgets.lessee().standing(tenant, per_minute, budgets.now()))
-}
-
-/// Pays for a request, if its tenant has a budget.
-pub(crate) async fn pay(inner: &Arc<Inner>, call: &Call, context_length: u32) -> Result<Option<Charge>, GenerateError> {
-    if call.budget == 0 {
-        return Ok(None);
-    }
-    let budgets = &inner.budgets;
-    let tenant = call.tenant.as_str();
-    let spec = &call.spec;
-    let prompt = if call.part.prompt_charged { 0 } else { spec.prompt.len() as u64 };
-    let limit = OutputLimit {
-        tokens: u64::from(spec.stop.tokens_max),
-        fills_context: spec.prompt.len() + spec.stop.tokens_max as usize >= context_length as usize,
-    };
-    budgets.lessee().set_limit(tenant, call.budget, budgets.now());
-    let reserved = u64::from(spec.choices) * budgets.lessee().reservation(tenant, call.budget, limit, budgets.now());
-    if call.part.best_effort && spec.choices > 1 && reserved as f64 > burst(call.budget as f64) {
-        // The gateway then dispatches the choices one by one, each with its own admission check.
-        return Err(GenerateError::Overloaded { retry_after_ms: AGAIN_MS });
-    }
-    let (mut turn, mut asks) = (None, 0);
-    loop {
-        let spend = budgets.lessee().spend(tenant, prompt + reserved, budgets.now());
-        match spend {
-            Spend::Paid => break,
-            Spend::Denied(wait) => return Err(refused(tenant, wait.as_millis())),
-            Spend::Ask { .. } if turn.is_none() => {
-                // Whoever was before may have brought enough, so look again.
-                turn = Some(budgets.lock_renewal(tenant).await);
-            }
-            Spend::Ask { .. } if asks == ASKS_MAX => return Err(refused(tenant, u128::from(AGAIN_MS))),
-            Spend::Ask { want, .. } => {
-                asks += 1;
-                let ask = LeaseAsk { want, ..budgets.lessee().lease_request(tenant, call.budget, budgets.now()) };
-                renew(inner, &ask).await;
-            }
-        }
-    }
-    Ok(Some(Charge {
-        inner: inner.clone(),
-        tenant: tenant.to_owned(),
-        per_minute: call.budget,
-        prompt,
-        reserved,
-        generated: None,
-        unfinished: (0..spec.choices).collect(),
-        gateways: None,
-    }))
-}
-
-/// Asks the owner for the next lease; without one, takes this client's own part.
-async fn renew(inner: &Inner, ask: &LeaseAsk) {
-    let budgets = &inner.budgets;
-    let asked = budgets.now();
-    if let Some(lease) = lease(inner, ask).await {
-        budgets.lessee().leased(&ask.tenant, lease, asked);
-        return;
-    }
-    metrics::counter!(Metric::BudgetLeases.name(), "outcome" => "alone").increment(1);
-    let gateways = count_gateways(inner);
-    budgets.lessee().alone(&ask.tenant, ask.per_minute, gateways, budgets.now());
-}
-
-fn count_gateways(inner: &Inner) -> usize {
-    inner.view.mesh().snapshot().routable(InstanceKind::Gateway).count().max(1)
-}
-
-async fn lease(inner: &Inner, ask: &LeaseAsk) -> Option<Lease> {
-    let catalog = inner.view.catalog();
-    let live = if catalog.routers.is_empty() { &catalog.routers_suspect } else { &catalog.routers };
-    let owner = owners(&ask.tenant, live.clone()).into_iter().next()?;
-    let body = rmp_serde::to_vec(ask).ok()?;
-    match inner.view.mesh().call(&owner, endpoints::OP_BUDGET, body.into(), ASK_MAX).await {
-        Ok(bytes) => rmp_serde::from_slice(&bytes).ok(),
-        Err(error) => {
-            tracing::debug!(%owner, %error, "the owner of a tenant's budget gave no lease");
-            None
-        }
     }
 }
 
