@@ -124,7 +124,7 @@ impl Plan {
         }
         let forecast = self.predictor.next().max(rate(observation));
         let lasting = self.missed >= LASTING;
-        let need = replica_estimate::need(observation, &self.shape, forecast, fleet, (&self.rules, lasting));
+        let need = replica_estimate::need(observation, &self.shape, forecast, fleet, &self.rules, lasting);
         if known {
             self.missed = if need.ttft_missed || need.itl_missed { self.missed.saturating_add(1) } else { 0 };
             if lasting && self.missed > 0 {
@@ -285,7 +285,7 @@ impl Plan {
         let floor = self.lacks(fleet);
         let least = self.recent(self.rules.up_looks, |past| past.sides, Sides::least);
         if floor.is_some() || fleet.pressure(least) > PRESSED {
-            return self.more((observation, now), (fleet, floor), need, least);
+            return self.more(observation, now, fleet, floor, need, least);
         }
         self.less(observation, fleet)
     }
@@ -311,13 +311,13 @@ impl Plan {
     /// What is there does not suffice.
     fn more(
         &self,
-        (observation, now): (&Observation, Duration),
-        (fleet, floor): (Fleet, Option<Role>),
+        observation: &Observation, now: Duration,
+        fleet: Fleet, floor: Option<Role>,
         need: &Need,
         least: Sides,
     ) -> Decision {
         let why = || because(fleet, least, need, floor, &self.rules);
-        let switch = self.switch((observation, now), fleet);
+        let switch = self.switch(observation, now, fleet);
         let there = Fleet::of_all(&observation.workers);
         let room = self.rules.max.saturating_sub(there.total());
         let enough = |after: Fleet| after.pressure(least) <= 1.0 && floor.is_none_or(|_| self.lacks(after).is_none());
@@ -365,7 +365,7 @@ impl Plan {
 
     /// The change of role that takes most of the pressure away, if one takes enough. By what comes: what has piled up is on the
     /// side that starved, and would call for the other way round as soon as that one does not.
-    fn switch(&self, (observation, at): (&Observation, Duration), fleet: Fleet) -> Option<(Fleet, Action)> {
+    fn switch(&self, observation: &Observation, at: Duration, fleet: Fleet) -> Option<(Fleet, Action)> {
         // One whose load is not known might be the one that is needed.
         if !fleet.has_specialists() || observation.workers.iter().any(|worker| !worker.sound) {
             return None;

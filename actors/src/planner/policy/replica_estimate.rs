@@ -100,15 +100,15 @@ pub fn need(
     shape: &Shape,
     rate: f64,
     fleet: Fleet,
-    (rules, lasting): (&Rules, bool),
+    rules: &Rules, lasting: bool,
 ) -> Need {
     let sound: Vec<&WorkerSeen> = observation.workers.iter().filter(|worker| worker.sound).collect();
     let rates = mean_rates(&sound);
     let drain_secs = rules.interval.as_secs_f64() * DRAIN_LOOKS;
     let waiting = f64::from(observation.seen.waiting) / drain_secs;
     let token_ms = prompt_token_ms(&sound, rates);
-    let prompts = Prompts::new(shape, (token_ms, rates.step_ms), rules);
-    let answers = Answers::new(observation, &sound, shape, (rates, rules));
+    let prompts = Prompts::new(shape, token_ms, rates.step_ms, rules);
+    let answers = Answers::new(observation, &sound, shape, rates, rules);
     let queued: u64 = sound.iter().map(|worker| worker.queued_tokens).sum();
     let queued = queued as f64 * token_ms / 1e3 / drain_secs;
     let mut flow = Sides { prefill: prompts.workers(rate, 0.0), decode: answers.workers(rate, shape) };
@@ -185,7 +185,7 @@ struct Prompts {
 }
 
 impl Prompts {
-    fn new(shape: &Shape, (token_ms, step_ms): (f64, f64), rules: &Rules) -> Self {
+    fn new(shape: &Shape, token_ms: f64, step_ms: f64, rules: &Rules) -> Self {
         let work_ms = shape.prompt * (1.0 - shape.cached).clamp(0.0, 1.0) * token_ms;
         let alone_ms = work_ms + step_ms;
         // A queue of one server whose work takes equally long waits `u / (2 (1 - u))` of it at the use u; solved for u.
@@ -213,7 +213,7 @@ struct Answers {
 }
 
 impl Answers {
-    fn new(observation: &Observation, sound: &[&WorkerSeen], shape: &Shape, (rates, rules): (Rates, &Rules)) -> Self {
+    fn new(observation: &Observation, sound: &[&WorkerSeen], shape: &Shape, rates: Rates, rules: &Rules) -> Self {
         let answering = || sound.iter().filter(|worker| worker.role.decodes());
         let there = answering().count() as f64;
         let sum = |of: fn(&WorkerSeen) -> u32| answering().map(|worker| f64::from(of(worker))).sum::<f64>();

@@ -110,7 +110,7 @@ impl Run<'_> {
         mix(self.world.seed, self.draws) % below.max(1)
     }
 
-    fn ask(&mut self, client: usize, (owed, want): (u64, u64), now: u64) {
+    fn ask(&mut self, client: usize, owed: u64, want: u64, now: u64) {
         self.clients[client].1 = true;
         let lost = self.draw(1_000) < self.world.lost_per_mille;
         let due_ms = now + 1 + self.draw(self.world.delay_ms);
@@ -194,7 +194,7 @@ impl Run<'_> {
                     self.answers.push((end, client, self.lives[client], expected, real));
                 }
             }
-            Spend::Ask { owed, want } if !self.clients[client].1 => self.ask(client, (owed, want), now),
+            Spend::Ask { owed, want } if !self.clients[client].1 => self.ask(client, owed, want, now),
             Spend::Ask { .. } | Spend::Denied(_) => {}
         }
     }

@@ -193,7 +193,7 @@ impl Cluster {
             }
         }
         self.now += window;
-        let workers = self.seen(fleet, (prefilled, generated));
+        let workers = self.seen(fleet, prefilled, generated);
         Observation { window, seen, missing: Vec::new(), workers, block_tokens: 16 }
     }
 
@@ -207,7 +207,7 @@ impl Cluster {
         (own + lent, decode + both - lent)
     }
 
-    fn seen(&self, fleet: Fleet, (prefilled, generated): (f64, f64)) -> Vec<WorkerSeen> {
+    fn seen(&self, fleet: Fleet, prefilled: f64, generated: f64) -> Vec<WorkerSeen> {
         let answering = f64::from((fleet.decode + fleet.both).max(1));
         let computing = f64::from((fleet.prefill + fleet.both).max(1));
         let there = self.workers.iter().filter(|worker| worker.comes_in == 0 && !worker.drains);
