@@ -321,22 +321,11 @@
 //! folder walks a request through it.
 #![forbid(unsafe_code)]
 
-mod api_keys;
-mod backend;
 pub mod cli;
 pub mod config;
-pub mod control;
-pub mod facts;
-pub mod home;
-mod http_server;
-pub mod logging;
-mod model;
+pub mod admin;
 pub mod node;
-mod open_files;
-pub mod progress;
 pub mod routing;
-pub mod shutdown;
-pub mod telemetry;
 pub mod worker;
 
 /// The crates whose types appear in this library's functions, in the versions it uses.

@@ -20,7 +20,7 @@ use starling_protocol::model::ServedModel;
 use starling_protocol::rate_limit::Standing;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-use crate::caller::Who;
+use crate::auth::identity::Who;
 
 /// The frames of one request, in order. Ends after the last answer's finish; a stream that ends before it
 /// is a broken one. Dropping it cancels the request wherever it is.

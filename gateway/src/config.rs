@@ -11,10 +11,10 @@ use serde::Serialize;
 use thiserror::Error;
 
 use crate::Limits;
-use crate::api_keys;
-use crate::api_keys::ApiKeys;
-use crate::text::reasoning::ReasoningFormat;
-use crate::text::tools::ToolFormat;
+use crate::auth::api_keys;
+use crate::auth::api_keys::ApiKeys;
+use crate::postprocess::reasoning_parser::ReasoningFormat;
+use crate::postprocess::tool_parsers::ToolFormat;
 
 /// Settings of one gateway. [`GatewayConfig::validate`] checks the bounds.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -16,12 +16,12 @@ use hyper::header::RETRY_AFTER;
 use starling_protocol::generate::GenerateError;
 use thiserror::Error;
 
-use crate::manner::ADAPTER;
-use crate::openai::json;
+use crate::http::routing_headers::ADAPTER;
+use crate::openai::json_writer;
 use crate::openai::validate::ValidateError;
-use crate::prompt::PromptError;
+use crate::preprocess::PromptError;
 use crate::quota::QuotaError;
-use crate::text::FrameFault;
+use crate::postprocess::FrameFault;
 
 /// What HTTP itself got wrong, before a request was read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -227,16 +227,16 @@ impl Answer {
     /// The error envelope, without a line end.
     pub(crate) fn write(&self, out: &mut BytesMut) {
         out.extend_from_slice(b"{\"error\":{\"message\":");
-        json::string(out, &self.message);
+        json_writer::string(out, &self.message);
         out.extend_from_slice(b",\"type\":");
-        json::string(out, self.kind());
+        json_writer::string(out, self.kind());
         out.extend_from_slice(b",\"param\":");
         match &self.param {
-            Some(param) => json::string(out, param),
+            Some(param) => json_writer::string(out, param),
             None => out.extend_from_slice(b"null"),
         }
         out.extend_from_slice(b",\"code\":");
-        json::string(out, self.code);
+        json_writer::string(out, self.code);
         out.extend_from_slice(b"}}");
     }
 

@@ -7,54 +7,41 @@
 //! [`Backend`]; it holds no actor and no link.
 #![forbid(unsafe_code)]
 
+pub mod http;
+pub mod routes;
+pub mod generation;
+pub mod auth;
 pub mod backend;
 pub mod config;
 pub mod openai;
-pub mod prompt;
-pub mod text;
+pub mod preprocess;
+pub mod postprocess;
 
 mod admission;
-mod api_keys;
-mod batch;
-mod caller;
-mod chat;
-mod completions;
-mod connection;
-mod console;
-mod context;
-mod dispatch;
+mod ui;
+mod state;
 mod error;
 #[cfg(test)]
 mod fixtures;
 mod limits;
-mod manner;
 mod metrics;
-mod models;
-mod pool;
 mod quota;
-mod ratelimit;
-mod read_ahead;
-mod reply;
-mod respond;
-mod run;
 mod server;
-mod sse;
 #[cfg(test)]
 mod tests;
-mod version_affinity;
 
-pub use api_keys::ApiKeys;
+pub use auth::api_keys::ApiKeys;
 pub use backend::Backend;
 pub use backend::Call;
 pub use backend::Generation;
 pub use backend::Readiness;
 pub use backend::View;
-pub use caller::ApiKey;
-pub use caller::Caller;
-pub use caller::PRIORITY_MAX;
-pub use caller::PRIORITY_MIN;
-pub use caller::Scope;
-pub use caller::Who;
+pub use auth::identity::ApiKey;
+pub use auth::identity::Caller;
+pub use auth::identity::PRIORITY_MAX;
+pub use auth::identity::PRIORITY_MIN;
+pub use auth::identity::Scope;
+pub use auth::identity::Who;
 pub use config::ConfigError;
 pub use config::GatewayConfig;
 pub use config::ParserChoice;

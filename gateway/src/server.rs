@@ -31,25 +31,25 @@ use crate::ConfigError;
 use crate::GatewayConfig;
 use crate::Readiness;
 use crate::admission::Admission;
-use crate::connection;
-use crate::connection::Connections;
-use crate::console;
-use crate::context::App;
-use crate::context::Names;
-use crate::context::REQUEST_ID;
-use crate::dispatch;
+use crate::http::connection;
+use crate::http::connection::Connections;
+use crate::ui;
+use crate::state::App;
+use crate::state::Names;
+use crate::state::REQUEST_ID;
+use crate::routes::dispatch;
 use crate::error::Fault;
 use crate::error::HttpFault;
 use crate::metrics::Route;
-use crate::models;
+use crate::routes::models;
 use crate::openai::request::ChatRequest;
 use crate::openai::request::CompletionRequest;
-use crate::pool::TokenizerPool;
-use crate::prompt::PromptModels;
-use crate::prompt::template::TemplateLimits;
+use crate::state::tokenizer_pool::TokenizerPool;
+use crate::preprocess::PromptModels;
+use crate::preprocess::chat_template::TemplateLimits;
 use crate::quota::Quota;
 use crate::quota::Resource;
-use crate::reply;
+use crate::http::json_response;
 
 /// Writes the text of `/metrics`.
 pub type MetricsRender = Arc<dyn Fn() -> String + Send + Sync>;
@@ -180,7 +180,7 @@ pub(crate) fn app(config: GatewayConfig, backend: Arc<dyn Backend>, metrics_rend
         backend,
         metrics_render,
         version_affinity: Default::default(),
-        views: Semaphore::new(console::VIEWS_AT_ONCE),
+        views: Semaphore::new(ui::VIEWS_AT_ONCE),
     })
 }
 
@@ -204,7 +204,7 @@ fn with_admin(routes: Router<Arc<App>>, app: Arc<App>) -> Router {
         .route("/health", get(health))
         .route("/live", get(async || "ok\n"))
         .route("/metrics", get(metrics_text))
-        .merge(console::routes())
+        .merge(ui::routes())
         .fallback(unknown_route)
         .method_not_allowed_fallback(wrong_method)
         .layer(middleware::from_fn(name_request))
@@ -239,13 +239,13 @@ async fn metrics_text(State(app): State<Arc<App>>) -> Response {
 async fn unknown_route(State(app): State<Arc<App>>, request: Request<Body>) -> Response {
     let (method, path) = shown(&request);
     let ticket = app.admission.arrive(Route::Unknown);
-    reply::refuse(&Fault::Http(HttpFault::UnknownRoute { method, path }), ticket)
+    json_response::refuse(&Fault::Http(HttpFault::UnknownRoute { method, path }), ticket)
 }
 
 async fn wrong_method(State(app): State<Arc<App>>, request: Request<Body>) -> Response {
     let (method, path) = shown(&request);
     let ticket = app.admission.arrive(Route::Unknown);
-    reply::refuse(&Fault::Http(HttpFault::Method { method, path }), ticket)
+    json_response::refuse(&Fault::Http(HttpFault::Method { method, path }), ticket)
 }
 
 fn shown(request: &Request<Body>) -> (String, String) {

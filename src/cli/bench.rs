@@ -31,7 +31,7 @@ use starling_sim::workload::sessions;
 
 use super::Failure;
 use super::table;
-use crate::config::timing::timing;
+use crate::config::simulated_timing::timing;
 
 const EXAMPLES: &str = "\
 Examples:

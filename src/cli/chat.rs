@@ -16,8 +16,8 @@ use serde_json::Value;
 use serde_json::json;
 
 use super::Failure;
-use super::inspect::local_node;
 use starling_backend_remote::sse;
+use super::admin_args::local_node;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -4,8 +4,8 @@ use clap::Args;
 use serde::Serialize;
 
 use super::Failure;
-use super::flags::NodeFlags;
-use super::inspect::print_json;
+use super::node_flags::NodeFlags;
+use super::admin_args::print_json;
 use super::table;
 use crate::config::Config;
 use crate::config::settings::SETTINGS;

@@ -4,8 +4,8 @@ use clap::Args;
 use clap::Subcommand;
 
 use super::Failure;
-use super::inspect::Inspect;
-use crate::control::op;
+use super::admin_args::Inspect;
+use crate::admin::op;
 
 /// Cause faults on purpose.
 #[derive(Debug, Args)]

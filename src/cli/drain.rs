@@ -6,9 +6,9 @@ use std::time::Instant;
 use clap::Args;
 
 use super::Failure;
-use super::inspect::Inspect;
-use super::inspect::print_json;
-use crate::control::op;
+use super::admin_args::Inspect;
+use super::admin_args::print_json;
+use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -5,8 +5,8 @@ use clap::Args;
 use super::Failure;
 use crate::config::Config;
 use crate::config::DEFAULT_MODEL;
-use crate::model;
-use crate::progress::LoadProgress;
+use crate::node::model_loader;
+use crate::node::load_progress::LoadProgress;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -40,9 +40,9 @@ impl Fetch {
         let engine = if self.engine == "embedded" { "embedded" } else { "simulated" };
         let flags = [("model", self.model), ("role", "worker".to_owned()), ("engine", engine.to_owned())];
         let config = Config::load(false, None, &flags)?;
-        crate::logging::start(config.log, &config.log_level).map_err(Failure::failed)?;
-        let mut progress = LoadProgress::begin(&model::title(&config));
-        let place = model::place(&config, &mut progress).await.map_err(Failure::failed)?;
+        crate::node::logging::start(config.log, &config.log_level).map_err(Failure::failed)?;
+        let mut progress = LoadProgress::begin(&model_loader::title(&config));
+        let place = model_loader::place(&config, &mut progress).await.map_err(Failure::failed)?;
         drop(progress);
         let place = place.ok_or_else(|| Failure::failed("there is no folder to keep it in"))?;
         println!("{}", place.display());

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::Failure;
-use super::flags::NodeFlags;
+use super::node_flags::NodeFlags;
 use super::up::serve;
 use crate::config::Config;
 

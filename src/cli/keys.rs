@@ -9,15 +9,15 @@ use starling_cluster::security::ClusterKey;
 use starling_cluster::security::KeyRing;
 
 use super::Failure;
-use super::inspect::Inspect;
-use super::inspect::local_node;
-use super::inspect::print_json;
+use super::admin_args::Inspect;
+use super::admin_args::local_node;
+use super::admin_args::print_json;
 use super::table;
 use crate::config;
-use crate::control::KeysAsk;
-use crate::control::KeysTold;
-use crate::control::op;
-use crate::home::KEY_FILE;
+use crate::admin::KeysAsk;
+use crate::admin::KeysTold;
+use crate::admin::op;
+use crate::node::data_dir::KEY_FILE;
 
 const EXAMPLES: &str = "\
 Examples:

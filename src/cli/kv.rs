@@ -4,11 +4,11 @@ use clap::Args;
 use starling_actors::kv_cache_stats::CacheRow;
 
 use super::Failure;
-use super::inspect::Inspect;
-use super::inspect::print_json;
+use super::admin_args::Inspect;
+use super::admin_args::print_json;
 use super::table;
-use crate::control::Caches;
-use crate::control::op;
+use crate::admin::Caches;
+use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:

@@ -3,11 +3,11 @@
 use clap::Args;
 
 use super::Failure;
-use super::inspect::Inspect;
-use super::inspect::print_json;
+use super::admin_args::Inspect;
+use super::admin_args::print_json;
 use super::table;
-use crate::control::NodeRow;
-use crate::control::op;
+use crate::admin::NodeRow;
+use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:

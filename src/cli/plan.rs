@@ -7,11 +7,11 @@ use starling_actors::planner::policy::decision::Figures;
 use starling_protocol::disagg::Role;
 
 use super::Failure;
-use super::inspect::Inspect;
-use super::inspect::print_json;
+use super::admin_args::Inspect;
+use super::admin_args::print_json;
 use super::table;
-use crate::control::Plans;
-use crate::control::op;
+use crate::admin::Plans;
+use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:

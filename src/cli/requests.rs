@@ -3,12 +3,12 @@
 use clap::Args;
 
 use super::Failure;
-use super::inspect::Inspect;
-use super::inspect::print_json;
+use super::admin_args::Inspect;
+use super::admin_args::print_json;
 use super::table;
-use crate::control::RequestRow;
-use crate::control::Requests as Newest;
-use crate::control::op;
+use crate::admin::RequestRow;
+use crate::admin::Requests as Newest;
+use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:

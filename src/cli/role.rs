@@ -4,9 +4,9 @@ use clap::Args;
 use starling_protocol::disagg::Role;
 
 use super::Failure;
-use super::inspect::Inspect;
-use super::inspect::print_json;
-use crate::control::op;
+use super::admin_args::Inspect;
+use super::admin_args::print_json;
+use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:

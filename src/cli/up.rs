@@ -3,12 +3,12 @@
 use clap::Args;
 
 use super::Failure;
-use super::flags::NodeFlags;
+use super::node_flags::NodeFlags;
 use crate::config::Config;
 use crate::node::End;
 use crate::node::Node;
 use crate::node::StartError;
-use crate::shutdown::Ending;
+use crate::node::shutdown::Ending;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -57,7 +57,7 @@ const STARTS_MAX: usize = 3;
 
 /// Runs a node from start to end; the same for `up` and `join`.
 pub(super) async fn serve(config: Config) -> Result<(), Failure> {
-    crate::logging::start(config.log, &config.log_level).map_err(Failure::failed)?;
+    crate::node::logging::start(config.log, &config.log_level).map_err(Failure::failed)?;
     let mut ending = Ending::listen().map_err(Failure::failed)?;
     for _ in 1..STARTS_MAX {
         match run_once(config.clone(), &mut ending).await? {

@@ -7,11 +7,11 @@ use starling_protocol::decision::Receipt;
 use starling_protocol::disagg::KvSource;
 
 use super::Failure;
-use super::inspect::Inspect;
-use super::inspect::print_json;
+use super::admin_args::Inspect;
+use super::admin_args::print_json;
 use super::table;
-use crate::control::Why as Found;
-use crate::control::op;
+use crate::admin::Why as Found;
+use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:

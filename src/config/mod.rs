@@ -2,13 +2,13 @@
 //!
 //! [`settings`] is the table of all settings, [`layers`] puts the sources on top of each other, [`Config`] is the typed
 //! and checked result. Called by the command line. The only place that reads environment variables.
-//! Never: opens a socket or makes a folder; what depends on the machine's state is decided by [`crate::home`].
+//! Never: opens a socket or makes a folder; what depends on the machine's state is decided by [`crate::node::data_dir`].
 
 mod hub;
 mod layers;
 mod parse;
 pub mod settings;
-pub(crate) mod timing;
+pub(crate) mod simulated_timing;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,8 +26,8 @@ use starling_engine::simulated::Timing;
 use starling_engine::simulated::faults::Fault;
 use starling_gateway::Limits;
 use starling_gateway::ParserChoice;
-use starling_gateway::text::reasoning::ReasoningFormat;
-use starling_gateway::text::tools::ToolFormat;
+use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
+use starling_gateway::postprocess::tool_parsers::ToolFormat;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_kv_transport::TransportKind;
@@ -203,7 +203,7 @@ pub struct Config {
     pub stream_idle_timeout_secs: u64,
     /// Bytes of output that the gateway buffers for slow readers.
     pub stream_buffer_size: usize,
-    /// Data folder; `None` lets [`crate::home`] choose one.
+    /// Data folder; `None` lets [`crate::node::data_dir`] choose one.
     pub data_dir: Option<PathBuf>,
     /// Key file; `None` is `cluster.key` of the data folder of `starling up`.
     pub key_file: Option<PathBuf>,

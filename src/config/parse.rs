@@ -399,7 +399,7 @@ impl Reader<'_> {
     /// How long simulated steps take.
     pub(super) fn timing(&self) -> Result<Timing, ConfigError> {
         let text = self.value("timing").map_or("terms", |v| v.text.trim());
-        super::timing::timing(text).map_err(ConfigError::Together)
+        super::simulated_timing::timing(text).map_err(ConfigError::Together)
     }
 
     /// Which form of log.

@@ -3,9 +3,9 @@
 use serde_json::Map;
 use serde_json::Value;
 
-use crate::openai::fields::Fields;
-use crate::openai::fields::wrong;
-use crate::openai::parse::ValueBudget;
+use super::field_reader::Fields;
+use super::field_reader::wrong;
+use super::json_parser::ValueBudget;
 use crate::openai::validate::NAME_BYTES_MAX;
 use crate::openai::validate::ValidateError;
 

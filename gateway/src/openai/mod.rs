@@ -1,10 +1,10 @@
 //! OpenAI's words: requests read and checked, replies and stream events written. Pure.
 
-pub mod fields;
-pub mod guide;
-pub mod json;
+pub mod field_reader;
+pub mod structured_output;
+pub mod json_writer;
 pub mod messages;
-pub mod parse;
+pub mod json_parser;
 pub mod request;
 pub mod response;
 pub mod tools;

@@ -6,19 +6,19 @@ use starling_protocol::structured_output::Guide;
 use starling_protocol::sampling::Drawing;
 
 use crate::RequestLimits;
-use crate::caller::PRIORITY_MAX;
-use crate::caller::PRIORITY_MIN;
-use crate::openai::fields::Fields;
-use crate::openai::fields::integer_of;
-use crate::openai::fields::number_of;
-use crate::openai::fields::wrong;
-use crate::openai::guide;
-use crate::openai::guide::Asked;
+use crate::auth::identity::PRIORITY_MAX;
+use crate::auth::identity::PRIORITY_MIN;
+use super::field_reader::Fields;
+use super::field_reader::integer_of;
+use super::field_reader::number_of;
+use super::field_reader::wrong;
+use super::structured_output;
+use super::structured_output::Asked;
 use crate::openai::messages;
 use crate::openai::messages::short_string;
-use crate::openai::parse::JsonNode;
-use crate::openai::parse::ValueBudget;
-use crate::openai::parse::heap_bytes;
+use super::json_parser::JsonNode;
+use super::json_parser::ValueBudget;
+use super::json_parser::heap_bytes;
 use crate::openai::tools;
 use crate::openai::tools::Tools;
 use crate::openai::validate::CHOICES_MAX;
@@ -291,7 +291,7 @@ fn shared(
         delivery: delivery(fields)?,
         cache_salt: short_string(fields, "cache_salt")?,
         priority: fields.integer("priority", i64::from(PRIORITY_MIN), i64::from(PRIORITY_MAX))?.map(|p| p as i32),
-        guide: guide::read(fields)?,
+        guide: structured_output::read(fields)?,
     })
 }
 

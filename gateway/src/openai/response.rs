@@ -11,14 +11,14 @@ use starling_ids::TokenId;
 use starling_protocol::sampling::SampledToken;
 use starling_protocol::sampling::TokenLogprob;
 
-use crate::openai::json;
-use crate::text::Answer;
-use crate::text::Decoding;
-use crate::text::Finish;
-use crate::text::Piece;
-use crate::text::TokenEntry;
-use crate::text::Transcript;
-use crate::text::Usage;
+use super::json_writer;
+use crate::postprocess::Answer;
+use crate::postprocess::Decoding;
+use crate::postprocess::Finish;
+use crate::postprocess::Piece;
+use crate::postprocess::TokenEntry;
+use crate::postprocess::Transcript;
+use crate::postprocess::Usage;
 
 /// Which of the two shapes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,7 +92,7 @@ impl ReplyWriter {
         if !piece.reasoning.is_empty() {
             let thought = |out: &mut BytesMut| {
                 out.extend_from_slice(br#""delta":{"reasoning_content":"#);
-                json::string(out, &piece.reasoning);
+                json_writer::string(out, &piece.reasoning);
                 out.extend_from_slice(b"}");
             };
             self.part(out, choice, entries.take(), thought);
@@ -148,19 +148,19 @@ impl ReplyWriter {
 
     fn choice(&self, out: &mut BytesMut, index: u64, answer: &Answer) {
         out.extend_from_slice(b"{\"index\":");
-        json::integer(out, index);
+        json_writer::integer(out, index);
         match self.head.shape {
             Shape::Chat => {
                 out.extend_from_slice(br#","message":{"role":"assistant","content":"#);
                 if answer.text.is_empty() && !(answer.calls.is_empty() && answer.reasoning.is_empty()) {
                     out.extend_from_slice(b"null");
                 } else {
-                    json::string(out, &answer.text);
+                    json_writer::string(out, &answer.text);
                 }
                 out.extend_from_slice(b",\"refusal\":null");
                 if !answer.reasoning.is_empty() {
                     out.extend_from_slice(b",\"reasoning_content\":");
-                    json::string(out, &answer.reasoning);
+                    json_writer::string(out, &answer.reasoning);
                 }
                 if !answer.calls.is_empty() {
                     out.extend_from_slice(b",\"tool_calls\":[");
@@ -174,7 +174,7 @@ impl ReplyWriter {
             }
             Shape::Text => {
                 out.extend_from_slice(b",\"text\":");
-                json::string(out, &answer.text);
+                json_writer::string(out, &answer.text);
             }
         }
         out.extend_from_slice(b",\"logprobs\":");
@@ -187,7 +187,7 @@ impl ReplyWriter {
         out.reserve(self.event_head.len() + 160);
         out.extend_from_slice(&self.event_head);
         out.extend_from_slice(b"{\"index\":");
-        json::integer(out, u64::from(choice));
+        json_writer::integer(out, u64::from(choice));
         out.extend_from_slice(b",");
         body(out);
         write_finish(out, finish);
@@ -217,12 +217,12 @@ impl ReplyWriter {
         match self.head.shape {
             Shape::Chat => {
                 out.extend_from_slice(br#""delta":{"content":"#);
-                json::string(out, text);
+                json_writer::string(out, text);
                 out.extend_from_slice(b"}");
             }
             Shape::Text => {
                 out.extend_from_slice(br#""text":"#);
-                json::string(out, text);
+                json_writer::string(out, text);
             }
         }
     }
@@ -253,11 +253,11 @@ impl ReplyWriter {
     fn token(&self, out: &mut BytesMut, id: TokenId, value: f32) {
         let bytes = self.head.decoding.token_bytes(id);
         out.extend_from_slice(b"{\"token\":");
-        json::string(out, &String::from_utf8_lossy(&bytes));
+        json_writer::string(out, &String::from_utf8_lossy(&bytes));
         out.extend_from_slice(b",\"logprob\":");
-        json::logprob(out, value);
+        json_writer::logprob(out, value);
         out.extend_from_slice(b",\"bytes\":[");
-        separated(out, &bytes, |out, byte| json::integer(out, u64::from(*byte)));
+        separated(out, &bytes, |out, byte| json_writer::integer(out, u64::from(*byte)));
         out.extend_from_slice(b"]");
     }
 
@@ -273,9 +273,9 @@ impl ReplyWriter {
         }
         out.extend_from_slice(b"{");
         separated(out, &names, |out, (name, logprob)| {
-            json::string(out, name);
+            json_writer::string(out, name);
             out.extend_from_slice(b":");
-            json::logprob(out, *logprob);
+            json_writer::logprob(out, *logprob);
         });
         out.extend_from_slice(b"}");
     }
@@ -285,17 +285,17 @@ impl ReplyWriter {
     }
 
     fn text_logprobs(&self, out: &mut BytesMut, entries: &[TokenEntry]) {
-        let name = |out: &mut BytesMut, id: TokenId| json::string(out, &self.text_name(id));
+        let name = |out: &mut BytesMut, id: TokenId| json_writer::string(out, &self.text_name(id));
         out.extend_from_slice(b"{\"tokens\":[");
         separated(out, entries, |out, entry| name(out, entry.token.id));
         out.extend_from_slice(b"],\"token_logprobs\":[");
-        separated(out, entries, |out, entry| json::logprob(out, chosen(&entry.token)));
+        separated(out, entries, |out, entry| json_writer::logprob(out, chosen(&entry.token)));
         out.extend_from_slice(b"],\"top_logprobs\":[");
         separated(out, entries, |out, entry| {
             self.text_top(out, &entry.token);
         });
         out.extend_from_slice(b"],\"text_offset\":[");
-        separated(out, entries, |out, entry| json::integer(out, entry.char_offset as u64));
+        separated(out, entries, |out, entry| json_writer::integer(out, entry.char_offset as u64));
         out.extend_from_slice(b"]}");
     }
 }
@@ -306,7 +306,7 @@ pub fn buffered_bytes(piece: &Piece) -> usize {
     /// One log-probability with its token's text and bytes.
     const LOGPROB_BYTES: usize = 96;
     let arguments = piece.calls.iter().map(|call| &call.arguments);
-    let texts = arguments.chain([&piece.text, &piece.reasoning]).map(|text| text.len() + json::escaped_len(text));
+    let texts = arguments.chain([&piece.text, &piece.reasoning]).map(|text| text.len() + json_writer::escaped_len(text));
     let entries =
         piece.entries.iter().map(|entry| size_of::<TokenEntry>() + (1 + entry.token.top.len()) * LOGPROB_BYTES);
     texts.chain(entries).sum()
@@ -315,14 +315,14 @@ pub fn buffered_bytes(piece: &Piece) -> usize {
 /// The beginning of a call with its id and its name, or more of its arguments.
 fn call_delta(out: &mut BytesMut, index: u32, begin: Option<(&str, &str)>, arguments: &str) {
     out.extend_from_slice(br#""delta":{"tool_calls":[{"index":"#);
-    json::integer(out, u64::from(index));
+    json_writer::integer(out, u64::from(index));
     out.extend_from_slice(b",");
     match begin {
         Some((id, name)) => write_call_fields(out, id, name),
         None => out.extend_from_slice(b"\"function\":{"),
     }
     out.extend_from_slice(b"\"arguments\":");
-    json::string(out, arguments);
+    json_writer::string(out, arguments);
     out.extend_from_slice(b"}}]}");
 }
 
@@ -330,16 +330,16 @@ fn write_call(out: &mut BytesMut, id: &str, name: &str, arguments: &str) {
     out.extend_from_slice(b"{");
     write_call_fields(out, id, name);
     out.extend_from_slice(b"\"arguments\":");
-    json::string(out, arguments);
+    json_writer::string(out, arguments);
     out.extend_from_slice(b"}}");
 }
 
 /// Up to the name, with the function's object left open.
 fn write_call_fields(out: &mut BytesMut, id: &str, name: &str) {
     out.extend_from_slice(b"\"id\":");
-    json::string(out, id);
+    json_writer::string(out, id);
     out.extend_from_slice(b",\"type\":\"function\",\"function\":{\"name\":");
-    json::string(out, name);
+    json_writer::string(out, name);
     out.extend_from_slice(b",");
 }
 
@@ -368,34 +368,34 @@ fn write_head(out: &mut BytesMut, head: &ReplyHead, object: &str) {
         Shape::Text => "cmpl-",
     };
     out.extend_from_slice(b"{\"id\":");
-    json::string(out, &format!("{prefix}{}", head.request));
+    json_writer::string(out, &format!("{prefix}{}", head.request));
     out.extend_from_slice(b",\"object\":");
-    json::string(out, object);
+    json_writer::string(out, object);
     out.extend_from_slice(b",\"created\":");
-    json::integer(out, head.created_s);
+    json_writer::integer(out, head.created_s);
     out.extend_from_slice(b",\"model\":");
-    json::string(out, &head.model);
+    json_writer::string(out, &head.model);
     out.extend_from_slice(b",\"choices\":[");
 }
 
 fn write_finish(out: &mut BytesMut, finish: Option<Finish>) {
     out.extend_from_slice(b",\"finish_reason\":");
     match finish {
-        Some(finish) => json::string(out, finish.as_str()),
+        Some(finish) => json_writer::string(out, finish.as_str()),
         None => out.extend_from_slice(b"null"),
     }
 }
 
 fn write_usage(out: &mut BytesMut, usage: &Usage) {
     out.extend_from_slice(b"{\"prompt_tokens\":");
-    json::integer(out, usage.prompt_tokens);
+    json_writer::integer(out, usage.prompt_tokens);
     out.extend_from_slice(b",\"completion_tokens\":");
-    json::integer(out, usage.completion_tokens);
+    json_writer::integer(out, usage.completion_tokens);
     out.extend_from_slice(b",\"total_tokens\":");
-    json::integer(out, usage.total_tokens());
+    json_writer::integer(out, usage.total_tokens());
     out.extend_from_slice(b",\"prompt_tokens_details\":{\"cached_tokens\":");
-    json::integer(out, usage.cached_tokens);
+    json_writer::integer(out, usage.cached_tokens);
     out.extend_from_slice(b"},\"completion_tokens_details\":{\"reasoning_tokens\":");
-    json::integer(out, usage.reasoning_tokens);
+    json_writer::integer(out, usage.reasoning_tokens);
     out.extend_from_slice(b"}}");
 }

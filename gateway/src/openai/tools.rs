@@ -6,12 +6,12 @@ use serde_json::Map;
 use serde_json::Value;
 use serde_json::json;
 
-use crate::openai::fields::Fields;
-use crate::openai::fields::wrong;
+use super::field_reader::Fields;
+use super::field_reader::wrong;
 use crate::openai::messages::short_string;
-use crate::openai::parse::heap_bytes;
+use super::json_parser::heap_bytes;
 use crate::openai::validate::ValidateError;
-use crate::text::tools::Tool;
+use crate::postprocess::tool_parsers::Tool;
 
 /// What a request says about tools.
 #[derive(Debug, Clone, PartialEq)]

@@ -21,7 +21,7 @@ use tower::ServiceExt as _;
 use crate::DrainReport;
 use crate::Gateway;
 use crate::GatewayConfig;
-use crate::context::App;
+use crate::state::App;
 use crate::fixtures::cluster::Cluster;
 use crate::server;
 

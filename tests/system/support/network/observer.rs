@@ -12,9 +12,9 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use starling::control::InstanceRow;
-use starling::control::NodeRow;
-use starling::control::op;
+use starling::admin::InstanceRow;
+use starling::admin::NodeRow;
+use starling::admin::op;
 use starling_cluster::security::KeyRing;
 use starling_cluster::transport::link::ControlClient;
 use tokio::sync::Mutex as AsyncMutex;

@@ -1,0 +1,249 @@
+//! Dispatches the prompts × `n` sequences of one HTTP request without hold-and-wait.
+//!
+//! Every call is read as soon as a worker accepts it. Up to four sequences at a time queue like those of any
+//! other client, which guarantees progress on a single slot. All further calls are *best-effort*: the router accepts
+//! them only while workers keep headroom, so a large batch cannot crowd out other clients. The choices of a prompt go
+//! out together when they fit, otherwise one by one with the same seeds.
+//!
+//! Concurrency follows slow start: an accepted call permits [`SLOW_START_GROWTH`] more and a finished call one more. A rejection
+//! stops growth until an exponential backoff expires.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Context;
+use std::task::Poll;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::TryFutureExt;
+use futures::TryStreamExt;
+use futures::stream;
+use futures::stream::BoxStream;
+use starling_protocol::generate::BatchPart;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::NO_DEADLINE;
+use tokio::time::Instant;
+use tokio::time::Sleep;
+use tokio::time::sleep;
+
+use crate::Backend;
+use crate::Call;
+use crate::error::Fault;
+use super::read_ahead::BufferBudget;
+use super::read_ahead::ReadAhead;
+use crate::postprocess::FrameFault;
+
+const SLOW_START_GROWTH: usize = 4;
+/// Sequences that one request may have in flight regardless of spare capacity.
+const QUEUED_SEQUENCES_MAX: usize = 4;
+/// Maximum calls per request that are dispatched but not yet accepted by a worker.
+const PENDING_MAX: usize = 16;
+const BACKOFF_MIN: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Lets an admitted batch wait about 15 seconds for a restarting worker, as a running sequence does.
+const UNAVAILABLE_RETRIES_MAX: u32 = 20;
+
+/// Progress of one call: acceptance, then its frames.
+pub(crate) enum PartEvent {
+    Accepted,
+    Frame(GenerateFrame),
+}
+
+pub(crate) type PartStream = BoxStream<'static, Result<PartEvent, Fault>>;
+
+/// Consecutive choices of one prompt.
+struct Sequences {
+    prompt: usize,
+    choices: Range<u32>,
+}
+
+/// One call in flight. Dropping it cancels the call.
+struct Part {
+    sequences: Sequences,
+    best_effort: bool,
+    events: PartStream,
+}
+
+/// The calls of one HTTP request.
+pub(crate) struct Batch {
+    backend: Arc<dyn Backend>,
+    /// One call per prompt, with all its choices.
+    prompts: Vec<Call>,
+    deadline: Option<Instant>,
+    /// Set for streamed responses, whose client may stop reading.
+    buffer: Option<BufferBudget>,
+    unsent: VecDeque<Sequences>,
+    pending: Vec<Part>,
+    /// Accepted calls in round-robin order.
+    running: VecDeque<Part>,
+    /// A worker has accepted a call. From then on, overload and rate limits delay the request instead of failing it.
+    admitted: bool,
+    /// Calls that may be sent now.
+    credits: usize,
+    /// [`QUEUED_SEQUENCES_MAX`], or a quarter of the model's sequence slots if that is less.
+    queue_limit: usize,
+    backoff: Duration,
+    unavailable_retries: u32,
+    retry: Option<Pin<Box<Sleep>>>,
+}
+
+impl Batch {
+    pub(crate) fn new(
+        backend: Arc<dyn Backend>,
+        prompts: Vec<Call>,
+        deadline: Option<Instant>,
+        buffer: Option<BufferBudget>,
+        capacity: u32,
+    ) -> Self {
+        let unsent =
+            prompts.iter().enumerate().map(|(prompt, call)| Sequences { prompt, choices: 0..call.spec.choices });
+        Self {
+            unsent: unsent.collect(),
+            backend,
+            prompts,
+            deadline,
+            buffer,
+            pending: Vec::new(),
+            running: VecDeque::new(),
+            admitted: false,
+            credits: 1,
+            queue_limit: (capacity as usize / 4).clamp(1, QUEUED_SEQUENCES_MAX),
+            backoff: BACKOFF_MIN,
+            unavailable_retries: 0,
+            retry: None,
+        }
+    }
+
+    /// Ready once a worker has accepted the first call.
+    pub(crate) fn poll_admitted(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Fault>> {
+        self.dispatch(cx)?;
+        if self.admitted { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    /// The next frame and the index of its prompt, or `None` when every call has been retired.
+    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<(usize, GenerateFrame)>, Fault>> {
+        self.dispatch(cx)?;
+        for index in 0..self.running.len() {
+            let Part { sequences, events, .. } = &mut self.running[index];
+            let Poll::Ready(event) = events.poll_next_unpin(cx) else { continue };
+            let Some(PartEvent::Frame(mut frame)) = event.transpose()? else {
+                let message = "the worker's stream ended before the response was complete".to_owned();
+                return Poll::Ready(Err(GenerateError::Internal(message).into()));
+            };
+            let choice = sequences.choices.clone().nth(frame.choice as usize);
+            frame.choice = choice.ok_or(FrameFault::UnknownChoice(frame.choice))?;
+            let prompt = sequences.prompt;
+            self.running.rotate_left(index + 1);
+            return Poll::Ready(Ok(Some((prompt, frame))));
+        }
+        if self.is_idle() && self.unsent.is_empty() { Poll::Ready(Ok(None)) } else { Poll::Pending }
+    }
+
+    /// Drops the calls of `prompt` whose choices have all finished. After a stop string, this cancels the sequences.
+    pub(crate) fn retire(&mut self, prompt: usize, is_finished: impl Fn(u32) -> bool) {
+        let before = self.running.len();
+        self.running
+            .retain(|part| part.sequences.prompt != prompt || !part.sequences.choices.clone().all(&is_finished));
+        self.credits += before - self.running.len();
+    }
+
+    /// Cancels all remaining work.
+    pub(crate) fn cancel(&mut self) {
+        self.unsent.clear();
+        self.pending.clear();
+        self.running.clear();
+    }
+
+    fn may_queue(&self) -> bool {
+        let in_flight = self.pending.iter().chain(&self.running).take(self.queue_limit);
+        in_flight.map(|part| part.sequences.choices.len()).sum::<usize>() < self.queue_limit
+    }
+
+    fn is_idle(&self) -> bool {
+        self.pending.is_empty() && self.running.is_empty()
+    }
+
+    /// Sends calls and handles their acceptance or rejection until nothing more is ready.
+    fn dispatch(&mut self, cx: &mut Context<'_>) -> Result<(), Fault> {
+        loop {
+            if self.retry.take_if(|retry| retry.as_mut().poll(cx).is_ready()).is_some() {
+                self.credits += 1;
+            }
+            while self.credits > 0
+                && self.pending.len() < PENDING_MAX
+                && let Some(sequences) = self.unsent.pop_front()
+            {
+                self.credits -= 1;
+                self.send(sequences);
+            }
+            let ready =
+                self.pending.iter_mut().enumerate().find_map(|(index, part)| match part.events.poll_next_unpin(cx) {
+                    Poll::Ready(event) => Some((index, event)),
+                    Poll::Pending => None,
+                });
+            let Some((index, event)) = ready else { return Ok(()) };
+            let part = self.pending.remove(index);
+            if let Some(Err(fault)) = event {
+                self.requeue(part, fault)?;
+            } else {
+                self.running.push_back(part);
+                self.admitted = true;
+                self.credits += SLOW_START_GROWTH;
+                self.backoff = BACKOFF_MIN;
+                self.unavailable_retries = 0;
+            }
+        }
+    }
+
+    fn send(&mut self, sequences: Sequences) {
+        let Range { start, end } = sequences.choices;
+        let best_effort = end - start > 1 || !self.may_queue();
+        let mut call = self.prompts[sequences.prompt].clone();
+        let index = sequences.prompt as u32 * call.spec.choices + start;
+        call.part = BatchPart { index, best_effort, prompt_charged: start > 0 };
+        call.spec.choices = end - start;
+        call.spec.sampling.seed = call.spec.sampling.seed.wrapping_add(start.into());
+        call.deadline = self.deadline.map_or(NO_DEADLINE, |at| at.saturating_duration_since(Instant::now()));
+        let mut events: PartStream = self
+            .backend
+            .generate(call)
+            .map_ok(|frames| stream::iter([Ok(PartEvent::Accepted)]).chain(frames.map_ok(PartEvent::Frame)))
+            .try_flatten_stream()
+            .err_into()
+            .boxed();
+        if let Some(budget) = &self.buffer {
+            events = ReadAhead::new(events, budget).boxed();
+        }
+        self.pending.push(Part { sequences, best_effort, events });
+    }
+
+    /// Puts a rejected call back as single sequences, or returns the fault if it ends the request.
+    fn requeue(&mut self, part: Part, fault: Fault) -> Result<(), Fault> {
+        let retryable = match &fault {
+            Fault::Generate(GenerateError::Overloaded { .. }) => self.admitted || part.best_effort,
+            Fault::Generate(GenerateError::TenantLimit { .. }) => self.admitted,
+            Fault::Generate(GenerateError::Unavailable(_)) => {
+                self.unavailable_retries += u32::from(!part.best_effort);
+                part.best_effort || (self.admitted && self.unavailable_retries <= UNAVAILABLE_RETRIES_MAX)
+            }
+            _ => false,
+        };
+        if !retryable {
+            return Err(fault);
+        }
+        let Sequences { prompt, choices } = part.sequences;
+        for choice in choices.rev() {
+            self.unsent.push_front(Sequences { prompt, choices: choice..choice + 1 });
+        }
+        // Retry at once if the next call can join the router queue.
+        self.credits = usize::from(part.best_effort && self.may_queue());
+        if self.credits == 0 && self.retry.is_none() {
+            self.retry = Some(Box::pin(sleep(self.backoff)));
+            self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        }
+        Ok(())
+    }
+}

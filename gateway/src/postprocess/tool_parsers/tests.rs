@@ -1,0 +1,198 @@
+//! Answers as models write them, and what becomes of them.
+
+use serde_json::json;
+
+use super::*;
+use crate::preprocess::render_tool_calls::spell;
+use crate::preprocess::render_tool_calls::spelt_in;
+use crate::postprocess::Answer;
+use crate::postprocess::ToolCall;
+use crate::postprocess::Transcript;
+
+fn all() -> impl Iterator<Item = ToolFormat> {
+    ToolFormat::NAMES.into_iter().map(|(_, format)| format)
+}
+
+fn offered() -> Arc<[Tool]> {
+    let properties = json!({"city": {"type": "string"}, "days": {"type": "integer"}, "list": {"type": "array"},
+        "unit": {"anyOf": [{"type": "string"}, {"type": "null"}]}});
+    ["weather", "f"].map(|name| Tool { name: name.into(), parameters: json!({"properties": properties}) }).into()
+}
+
+fn read_with(format: ToolFormat, text: &str, cut: bool, one: bool) -> Answer {
+    let mut parser = ToolText::new(&ToolRules { format, offered: offered(), one });
+    let mut transcript = Transcript::new(1);
+    for c in text.chars() {
+        let mut piece = Piece::default();
+        let over = parser.push(c.encode_utf8(&mut [0; 4]), &mut piece);
+        transcript.absorb(0, &mut piece);
+        if over {
+            break;
+        }
+    }
+    let mut piece = Piece::default();
+    parser.finish(cut, &mut piece);
+    transcript.absorb(0, &mut piece);
+    transcript.answers.remove(0)
+}
+
+fn read(format: ToolFormat, text: &str) -> (String, Vec<(String, String)>) {
+    let answer = read_with(format, text, false, false);
+    (answer.text, pairs(answer.calls))
+}
+
+fn pairs(calls: Vec<ToolCall>) -> Vec<(String, String)> {
+    calls.into_iter().map(|call| (call.name, call.arguments)).collect()
+}
+
+fn calls(list: &[(&str, &str)]) -> Vec<(String, String)> {
+    list.iter().map(|(name, arguments)| ((*name).into(), (*arguments).into())).collect()
+}
+
+#[test]
+fn hermes_calls() {
+    let cases = [
+        (
+            "Let me see.\n<tool_call>\n{\"name\": \"weather\", \"arguments\": {\"city\": \"Köln </tool_call>\"}}\n</tool_call>",
+            ("Let me see.", calls(&[("weather", "{\"city\": \"Köln </tool_call>\"}")])),
+        ),
+        (
+            "<tool_call>{\"arguments\": {\"a\": [1, {}]}, \"name\": \"f\"}</tool_call>\n<tool_call>{\"name\": \"g\"}</tool_call>\n",
+            ("", calls(&[("f", "{\"a\": [1, {}]}"), ("g", "{}")])),
+        ),
+        // SmolLM writes a list; others write the arguments as a text.
+        (
+            "<tool_call>[{\"name\": \"f\", \"arguments\": \"{\\\"a\\\": \\\"\\u00fc\\ud83d\\ude42\\\"}\"}, {\"name\": \"f\", \"arguments\": null}]</tool_call>",
+            ("", calls(&[("f", "{\"a\": \"ü🙂\"}"), ("f", "{}")])),
+        ),
+        // Without its closing mark, and with text behind it.
+        ("<tool_call>{\"name\": \"f\", \"arguments\": {}}", ("", calls(&[("f", "{}")]))),
+        ("<tool_call>{\"name\": \"f\"}</tool_call> Done", (" Done", calls(&[("f", "{}")]))),
+        // No calls.
+        ("Use <tool_call> tags </tool_call>.", ("Use <tool_call> tags </tool_call>.", vec![])),
+        ("<tool_call>{\"a\": 1}</tool_call>", ("<tool_call>{\"a\": 1}</tool_call>", vec![])),
+        ("a < b <tool", ("a < b <tool", vec![])),
+    ];
+    for (text, (said, called)) in cases {
+        assert_eq!(read(ToolFormat::Hermes, text), (said.to_owned(), called), "{text}");
+    }
+}
+
+#[test]
+fn llama_calls_have_no_marks_and_need_the_name_of_a_tool() {
+    let cases = [
+        (
+            "{\"name\": \"weather\", \"parameters\": {\"city\": \"Rome\"}}",
+            ("", calls(&[("weather", "{\"city\": \"Rome\"}")])),
+        ),
+        (
+            "<|python_tag|>{\"type\": \"function\", \"name\": \"f\", \"parameters\": {}}; {\"name\": \"f\", \"parameters\": {\"a\": 1}}",
+            ("", calls(&[("f", "{}"), ("f", "{\"a\": 1}")])),
+        ),
+        ("{\"function\": {\"name\": \"f\", \"arguments\": {}}, \"id\": 5}", ("", calls(&[("f", "{}")]))),
+        ("{\"name\": \"Ada\", \"age\": 36}", ("{\"name\": \"Ada\", \"age\": 36}", vec![])),
+        ("Here: {\"city\": \"Rome\"} and {", ("Here: {\"city\": \"Rome\"} and {", vec![])),
+    ];
+    for (text, (said, called)) in cases {
+        assert_eq!(read(ToolFormat::Llama3Json, text), (said.to_owned(), called), "{text}");
+    }
+}
+
+#[test]
+fn mistral_calls_old_and_new() {
+    let cases = [
+        (
+            "[TOOL_CALLS][{\"name\": \"f\", \"arguments\": {\"a\": \"]\"}, \"id\": \"a1b2c3d4e\"}, {\"name\": \"f\", \"arguments\": {}}]",
+            ("", calls(&[("f", "{\"a\": \"]\"}"), ("f", "{}")])),
+        ),
+        (
+            "Well [1].[TOOL_CALLS]weather[CALL_ID]a1b2c3d4e[ARGS]{\"city\": \"Rome\"}[TOOL_CALLS]f[ARGS]{}",
+            ("Well [1].", calls(&[("weather", "{\"city\": \"Rome\"}"), ("f", "{}")])),
+        ),
+        ("[TOOL_CALLS]f{\"a\": 1}", ("", calls(&[("f", "{\"a\": 1}")]))),
+        ("[TOOL_CALLS]nothing", ("[TOOL_CALLS]nothing", vec![])),
+    ];
+    for (text, (said, called)) in cases {
+        assert_eq!(read(ToolFormat::Mistral, text), (said.to_owned(), called), "{text}");
+    }
+}
+
+#[test]
+fn qwen_coder_values_get_the_types_of_the_schema() {
+    let call = "I look.\n<tool_call>\n<function=weather>\n<parameter=city>\n\"Rome\"\n\nand <b>\n</parameter>\n\
+        <parameter=days>\n3\n</parameter>\n<parameter=list>\n[1, \"a\"]\n</parameter>\n<parameter=unit>\n7\n</parameter>\n\
+        <parameter=other>\nTrue\n</parameter>\n</function>\n</tool_call>\n";
+    let arguments = "{\"city\": \"\\\"Rome\\\"\\n\\nand <b>\", \"days\": 3, \"list\": [1, \"a\"], \"unit\": \"7\", \"other\": true}";
+    let cases = [
+        (call, ("I look.", calls(&[("weather", arguments)]))),
+        ("<function=f>\n</function>", ("", calls(&[("f", "{}")]))),
+        (
+            "<tool_call><function=f><parameter=city>x</parameter></function></tool_call><tool_call>\n<function=f></function></tool_call>",
+            ("", calls(&[("f", "{\"city\": \"x\"}"), ("f", "{}")])),
+        ),
+        ("<tool_call> none", ("<tool_call> none", vec![])),
+        ("a <function", ("a <function", vec![])),
+    ];
+    for (text, (said, called)) in cases {
+        assert_eq!(read(ToolFormat::Qwen3Coder, text), (said.to_owned(), called), "{text}");
+    }
+}
+
+#[test]
+fn glm_calls_with_and_without_line_ends() {
+    let lines = "I look.\n<tool_call>weather\n<arg_key>city</arg_key>\n<arg_value>Rome</arg_value>\n<arg_key>days</arg_key>\n\
+        <arg_value>3</arg_value>\n</tool_call>";
+    let called = calls(&[("weather", "{\"city\": \"Rome\", \"days\": 3}")]);
+    assert_eq!(read(ToolFormat::Glm45, lines), ("I look.".into(), called));
+    assert_eq!(read(ToolFormat::Glm45, "<tool_call>f</tool_call>\n"), (String::new(), calls(&[("f", "{}")])));
+    assert_eq!(read(ToolFormat::Glm45, "<tool_call>f"), ("<tool_call>f".into(), vec![]));
+}
+
+#[test]
+fn deepseek_calls_old_and_new() {
+    let old = "<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>function<｜tool▁sep｜>f\n```json\n{\"a\": 1}\n```<｜tool▁call▁end｜>\n\
+        <｜tool▁call▁begin｜>function<｜tool▁sep｜>f\n```json\n{}\n```<｜tool▁call▁end｜><｜tool▁calls▁end｜>";
+    let new = "So.<｜tool▁calls▁begin｜><｜tool▁call▁begin｜>f<｜tool▁sep｜>{\"a\": \"}\"}<｜tool▁call▁end｜><｜tool▁calls▁end｜>";
+    assert_eq!(read(ToolFormat::DeepseekV3, old), (String::new(), calls(&[("f", "{\"a\": 1}"), ("f", "{}")])));
+    assert_eq!(read(ToolFormat::DeepseekV3, new), ("So.".into(), calls(&[("f", "{\"a\": \"}\"}")])));
+}
+
+#[test]
+fn every_format_reads_what_it_spells() {
+    let arguments = json!({"city": "Rome \"}]", "days": 3});
+    for format in all() {
+        let text = spell(format, "f", &arguments);
+        let answer = read_with(format, &text, false, false);
+        assert_eq!((answer.text.as_str(), answer.calls[0].name.as_str()), ("", "f"), "{text}");
+        assert_eq!(serde_json::from_str::<Json>(&answer.calls[0].arguments).expect("JSON"), arguments, "{text}");
+        let probe = json!({"key": "value"});
+        assert_eq!(spelt_in(&spell(format, "f", &probe), "f", &probe, true), Some(format));
+    }
+}
+
+#[test]
+fn req_08_a_call_without_arguments_has_an_empty_object() {
+    for format in all() {
+        let text = spell(format, "f", &json!({}));
+        assert_eq!(read(format, &text), (String::new(), calls(&[("f", "{}")])), "{text}");
+    }
+}
+
+#[test]
+fn txt_11_a_cut_call_is_not_repaired() {
+    for format in all() {
+        let text = spell(format, "f", &json!({"city": "Rome"}));
+        let at = text.find("Rome").expect("an argument") + 2;
+        let answer = read_with(format, &text[..at], true, false);
+        assert_eq!((answer.text.as_str(), pairs(answer.calls)), ("", calls(&[("f", "{\"city\": \"Ro")])), "{text}");
+    }
+}
+
+#[test]
+fn an_answer_that_may_hold_one_call_ends_with_it() {
+    for format in all() {
+        let call = spell(format, "f", &json!({}));
+        let answer = read_with(format, &format!("{call}\n{call}"), false, true);
+        assert_eq!((answer.text.as_str(), answer.calls.len()), ("", 1), "{call}");
+    }
+}

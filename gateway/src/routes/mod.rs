@@ -1,0 +1,6 @@
+//! TODO: describe this module.
+
+pub(crate) mod models;
+pub(crate) mod dispatch;
+pub(crate) mod completions;
+pub(crate) mod chat;
