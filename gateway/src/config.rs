@@ -1,5 +1,7 @@
 //! Every setting of the gateway, with its unit and bounds.
 
+use crate::limits::ConfigError;
+use crate::limits::within;
 use std::net::Ipv4Addr;
 use std::net::SocketAddr;
 use std::str::FromStr;
@@ -8,7 +10,6 @@ use std::time::Duration;
 use hyper::header::HeaderName;
 use serde::Deserialize;
 use serde::Serialize;
-use thiserror::Error;
 
 use crate::Limits;
 use crate::auth::api_keys;
@@ -82,15 +83,6 @@ impl<F: FromStr> FromStr for ParserChoice<F> {
     }
 }
 
-/// A setting outside its bounds.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("gateway.{field}: {rule}")]
-pub struct ConfigError {
-    /// The setting.
-    pub field: &'static str,
-    /// What would be right.
-    pub rule: String,
-}
 
 impl Default for GatewayConfig {
     fn default() -> Self {
@@ -154,12 +146,6 @@ impl GatewayConfig {
     }
 }
 
-pub(crate) fn within(field: &'static str, value: u64, min: u64, max: u64) -> Result<(), ConfigError> {
-    if (min..=max).contains(&value) {
-        return Ok(());
-    }
-    Err(ConfigError { field, rule: format!("{value} is not within {min} to {max}") })
-}
 
 #[cfg(test)]
 mod tests {

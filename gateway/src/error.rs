@@ -16,7 +16,7 @@ use hyper::header::RETRY_AFTER;
 use starling_protocol::generate::GenerateError;
 use thiserror::Error;
 
-use crate::http::routing_headers::ADAPTER;
+
 use crate::openai::json_writer;
 use crate::openai::validate::ValidateError;
 use crate::preprocess::PromptError;
@@ -263,6 +263,9 @@ pub(crate) fn json_response(status: StatusCode, body: Bytes) -> Response {
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
+
+/// The LoRA adapter to compute with; only workers that have it.
+pub(crate) const ADAPTER: &str = "x-starling-adapter";
 
 #[cfg(test)]
 mod tests {

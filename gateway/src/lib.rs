@@ -1,16 +1,14 @@
-//! The OpenAI HTTP API in front of the cluster.
+//! The OpenAI-compatible HTTP gateway.
 //!
-//! A request passes through the files in this order: `connection` takes it, `server` finds its route, `admission` counts it,
-//! [`openai`] validates it, `dispatch` selects a model version,
-//! [`prompt`] turns it into tokens, the [`Backend`] finds a worker, `run` follows the
-//! answer, [`text`] turns tokens into text, `sse` or `reply` writes it. The gateway knows the cluster only as a
-//! [`Backend`]; it holds no actor and no link.
+//! A request passes through these modules in order: `http` accepts the connection, `routes` authenticates and admits
+//! the request, [`openai`] validates it, [`preprocess`] tokenizes it, `generation` runs it on the [`Backend`], and
+//! [`postprocess`] turns the output tokens into text. The gateway accesses the cluster only through [`Backend`].
 #![forbid(unsafe_code)]
 
-pub mod http;
-pub mod routes;
-pub mod generation;
-pub mod auth;
+mod http;
+mod routes;
+mod generation;
+mod auth;
 pub mod backend;
 pub mod config;
 pub mod openai;
@@ -38,11 +36,11 @@ pub use backend::Readiness;
 pub use backend::View;
 pub use auth::identity::ApiKey;
 pub use auth::identity::Caller;
-pub use auth::identity::PRIORITY_MAX;
-pub use auth::identity::PRIORITY_MIN;
+pub use limits::PRIORITY_MAX;
+pub use limits::PRIORITY_MIN;
 pub use auth::identity::Scope;
 pub use auth::identity::Who;
-pub use config::ConfigError;
+pub use limits::ConfigError;
 pub use config::GatewayConfig;
 pub use config::ParserChoice;
 pub use limits::Limits;
@@ -50,4 +48,4 @@ pub use limits::RequestLimits;
 pub use server::DrainReport;
 pub use server::Gateway;
 pub use server::GatewayError;
-pub use server::MetricsRender;
+pub use metrics::MetricsRender;

@@ -1,12 +1,13 @@
 //! Resource limits of a gateway. `docs/limits.md` describes how they interact.
 
+use thiserror::Error;
 use std::time::Duration;
 
 use serde::Deserialize;
 use serde::Serialize;
 
-use crate::config::ConfigError;
-use crate::config::within;
+
+
 
 /// Bounds on the connections, memory and CPU time that clients can consume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -119,3 +120,26 @@ impl Limits {
         }
     }
 }
+
+/// A setting outside its bounds.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("gateway.{field}: {rule}")]
+pub struct ConfigError {
+    /// The setting.
+    pub field: &'static str,
+    /// What would be right.
+    pub rule: String,
+}
+
+pub(crate) fn within(field: &'static str, value: u64, min: u64, max: u64) -> Result<(), ConfigError> {
+    if (min..=max).contains(&value) {
+        return Ok(());
+    }
+    Err(ConfigError { field, rule: format!("{value} is not within {min} to {max}") })
+}
+
+/// The most urgent a request can be; higher numbers wait longer.
+pub const PRIORITY_MIN: i32 = -100;
+
+/// The least urgent.
+pub const PRIORITY_MAX: i32 = 100;

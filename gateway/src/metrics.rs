@@ -2,6 +2,7 @@
 //!
 //! Labels come from closed sets: a client's text never becomes one.
 
+use std::sync::Arc;
 use metrics::Counter;
 use metrics::Gauge;
 use metrics::Histogram;
@@ -114,3 +115,6 @@ impl std::fmt::Debug for GatewayMetrics {
         f.write_str("GatewayMetrics")
     }
 }
+
+/// Writes the text of `/metrics`.
+pub type MetricsRender = Arc<dyn Fn() -> String + Send + Sync>;

@@ -3,6 +3,7 @@
 //! On shutdown the gateway stops admitting (503) and goes on listening until the requests that are here have
 //! ended or the drain time is over; only then are connections closed.
 
+use crate::metrics::MetricsRender;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -45,14 +46,12 @@ use crate::routes::models;
 use crate::openai::request::ChatRequest;
 use crate::openai::request::CompletionRequest;
 use crate::state::tokenizer_pool::TokenizerPool;
-use crate::preprocess::PromptModels;
+use crate::state::tokenizer_registry::PromptModels;
 use crate::preprocess::chat_template::TemplateLimits;
 use crate::quota::Quota;
 use crate::quota::Resource;
 use crate::http::json_response;
 
-/// Writes the text of `/metrics`.
-pub type MetricsRender = Arc<dyn Fn() -> String + Send + Sync>;
 
 /// Connections that have nothing to say get this long to close once the drain is over.
 const CLOSE_MAX: Duration = Duration::from_secs(1);

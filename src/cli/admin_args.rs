@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use serde::de::DeserializeOwned;
 
-use super::Failure;
+use super::error::Failure;
 use super::table;
 use crate::config::variable;
 use crate::admin;

@@ -29,7 +29,7 @@ use starling_sim::workload::Sessions;
 use starling_sim::workload::agents;
 use starling_sim::workload::sessions;
 
-use super::Failure;
+use super::error::Failure;
 use super::table;
 use crate::config::simulated_timing::timing;
 

@@ -15,8 +15,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::json;
 
-use super::Failure;
 use starling_backend_remote::sse;
+use super::error::Failure;
 use super::admin_args::local_node;
 
 const EXAMPLES: &str = "\

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde::Serialize;
 
-use super::Failure;
+use super::error::Failure;
 use super::node_flags::NodeFlags;
 use super::admin_args::print_json;
 use super::table;

@@ -3,7 +3,7 @@
 use clap::Args;
 use clap::Subcommand;
 
-use super::Failure;
+use super::error::Failure;
 use super::admin_args::Inspect;
 use crate::admin::op;
 

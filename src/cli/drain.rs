@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use clap::Args;
 
-use super::Failure;
+use super::error::Failure;
 use super::admin_args::Inspect;
 use super::admin_args::print_json;
 use crate::admin::op;

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::Failure;
+use super::error::Failure;
 use crate::config::Config;
 use crate::config::DEFAULT_MODEL;
 use crate::node::model_loader;

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::Failure;
+use super::error::Failure;
 use super::node_flags::NodeFlags;
 use super::up::serve;
 use crate::config::Config;

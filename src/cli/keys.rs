@@ -8,7 +8,7 @@ use clap::Subcommand;
 use starling_cluster::security::ClusterKey;
 use starling_cluster::security::KeyRing;
 
-use super::Failure;
+use super::error::Failure;
 use super::admin_args::Inspect;
 use super::admin_args::local_node;
 use super::admin_args::print_json;

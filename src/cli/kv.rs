@@ -3,7 +3,7 @@
 use clap::Args;
 use starling_actors::kv_cache_stats::CacheRow;
 
-use super::Failure;
+use super::error::Failure;
 use super::admin_args::Inspect;
 use super::admin_args::print_json;
 use super::table;

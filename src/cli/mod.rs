@@ -4,6 +4,7 @@
 //! answer); everything else goes to standard error.
 #![expect(clippy::print_stdout, reason = "the command line is the part that prints")]
 
+mod error;
 mod actors;
 mod bench;
 mod chat;
@@ -26,6 +27,7 @@ mod table;
 mod up;
 mod why;
 
+use error::Failure;
 use std::process::ExitCode;
 
 use clap::Parser;
@@ -95,39 +97,8 @@ enum Verb {
     Debug(debug::Debug),
 }
 
-/// Why a verb failed, by exit code.
-#[derive(Debug, thiserror::Error)]
-enum Failure {
-    /// 1: the work itself failed.
-    #[error("{0}")]
-    Failed(String),
-    /// 2: the caller must change the command line or the configuration.
-    #[error("{0}")]
-    Usage(String),
-    /// 3: nobody answered.
-    #[error("{0}")]
-    NoNode(String),
-}
 
-impl Failure {
-    fn failed(error: impl std::fmt::Display) -> Self {
-        Self::Failed(error.to_string())
-    }
 
-    fn code(&self) -> u8 {
-        match self {
-            Self::Failed(_) => 1,
-            Self::Usage(_) => 2,
-            Self::NoNode(_) => 3,
-        }
-    }
-}
-
-impl From<crate::config::ConfigError> for Failure {
-    fn from(error: crate::config::ConfigError) -> Self {
-        Self::Usage(error.to_string())
-    }
-}
 
 /// Reads the command line, runs the verb, reports its failure in one line.
 #[must_use]

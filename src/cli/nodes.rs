@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::Failure;
+use super::error::Failure;
 use super::admin_args::Inspect;
 use super::admin_args::print_json;
 use super::table;

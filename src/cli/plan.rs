@@ -6,7 +6,7 @@ use starling_actors::planner::policy::Outlook;
 use starling_actors::planner::policy::decision::Figures;
 use starling_protocol::disagg::Role;
 
-use super::Failure;
+use super::error::Failure;
 use super::admin_args::Inspect;
 use super::admin_args::print_json;
 use super::table;

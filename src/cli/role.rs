@@ -3,7 +3,7 @@
 use clap::Args;
 use starling_protocol::disagg::Role;
 
-use super::Failure;
+use super::error::Failure;
 use super::admin_args::Inspect;
 use super::admin_args::print_json;
 use crate::admin::op;

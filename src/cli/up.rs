@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use super::Failure;
+use super::error::Failure;
 use super::node_flags::NodeFlags;
 use crate::config::Config;
 use crate::node::End;

@@ -6,7 +6,7 @@ use starling_protocol::decision::Lower;
 use starling_protocol::decision::Receipt;
 use starling_protocol::disagg::KvSource;
 
-use super::Failure;
+use super::error::Failure;
 use super::admin_args::Inspect;
 use super::admin_args::print_json;
 use super::table;

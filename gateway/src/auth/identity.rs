@@ -3,6 +3,8 @@
 //! Called by the handlers and by whoever reads the keys. Keys come with the configuration; a request brings its key and may
 //! say how urgent it is. Never: shows a key.
 
+use crate::limits::PRIORITY_MIN;
+use crate::limits::PRIORITY_MAX;
 use hyper::HeaderMap;
 use serde::Deserialize;
 use sha2::Digest;
@@ -14,10 +16,6 @@ use crate::openai::validate::ValidateError;
 /// The header that says how urgent a request is; the field `priority` of the body goes before it.
 pub(crate) const PRIORITY: &str = "x-starling-priority";
 
-/// The most urgent a request can be; higher numbers wait longer.
-pub const PRIORITY_MIN: i32 = -100;
-/// The least urgent.
-pub const PRIORITY_MAX: i32 = 100;
 
 /// The cache group that shares the unsalted prefix cache of keys without a tenant.
 const PUBLIC_CACHE_GROUP: &str = "public";

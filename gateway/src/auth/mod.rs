@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! API key authentication and tenant identity.
 
 pub(crate) mod identity;
 pub(crate) mod api_keys;

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Runs a preprocessed request on the cluster and turns its output into an HTTP response.
 
 pub(crate) mod sse;
 pub(crate) mod output_stream;

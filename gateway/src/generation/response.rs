@@ -20,7 +20,7 @@ use crate::openai::request::Params;
 use crate::openai::response::ReplyHead;
 use crate::openai::response::ReplyWriter;
 use crate::openai::response::Shape;
-use crate::openai::validate::PromptOrigin;
+use crate::openai::generate_spec::PromptOrigin;
 use crate::preprocess::PromptModel;
 use crate::http::json_response;
 use super::output_stream::Collected;

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! HTTP connection handling, headers and response bodies.
 
 pub(crate) mod json_response;
 pub(crate) mod rate_limit_headers;

@@ -3,6 +3,7 @@
 //! Called by the handlers once the key is known. A header that asks for more than the key allows is refused, never
 //! ignored: who pins a request must not believe that it was pinned.
 
+use crate::error::ADAPTER;
 use hyper::HeaderMap;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
@@ -21,8 +22,6 @@ pub(crate) const SELECT: &str = "x-starling-select";
 pub(crate) const TOLERATE: &str = "x-starling-tolerate";
 /// Only workers of this revision of the model, by their label `revision`.
 pub(crate) const REVISION: &str = "x-starling-revision";
-/// The LoRA adapter to compute with; only workers that have it.
-pub(crate) const ADAPTER: &str = "x-starling-adapter";
 /// `1`: the decision is told in the reply, under the same name.
 pub(crate) const RECEIPT: &str = "x-starling-receipt";
 

@@ -1,5 +1,6 @@
 //! OpenAI's words: requests read and checked, replies and stream events written. Pure.
 
+pub mod generate_spec;
 pub mod field_reader;
 pub mod structured_output;
 pub mod json_writer;

@@ -6,8 +6,8 @@ use starling_protocol::structured_output::Guide;
 use starling_protocol::sampling::Drawing;
 
 use crate::RequestLimits;
-use crate::auth::identity::PRIORITY_MAX;
-use crate::auth::identity::PRIORITY_MIN;
+use crate::limits::PRIORITY_MAX;
+use crate::limits::PRIORITY_MIN;
 use super::field_reader::Fields;
 use super::field_reader::integer_of;
 use super::field_reader::number_of;
@@ -144,15 +144,28 @@ impl Params {
     }
 }
 
-impl ChatRequest {
-    /// Estimates the heap memory of the conversation.
-    #[must_use]
-    pub fn heap_bytes(&self) -> usize {
+/// A generation request parsed from a JSON body.
+pub trait ParsedRequest: Sized {
+    /// Parses and validates a request body.
+    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError>;
+
+    /// Returns the approximate heap usage in bytes.
+    fn heap_bytes(&self) -> usize;
+
+    /// Returns the parameters common to all generation endpoints.
+    fn params_mut(&mut self) -> &mut Params;
+}
+
+impl ParsedRequest for ChatRequest {
+    fn params_mut(&mut self) -> &mut Params {
+        &mut self.params
+    }
+
+    fn heap_bytes(&self) -> usize {
         self.messages.iter().map(heap_bytes).sum::<usize>() + self.tools.heap_bytes() + heap_bytes(&self.variables)
     }
 
-    /// Reads a body.
-    pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
+    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
         let values = ValueBudget::new(limits.json_values_max);
         let mut fields = Fields::parse(body, &values)?;
         let model = model(&mut fields)?;
@@ -175,10 +188,12 @@ impl ChatRequest {
     }
 }
 
-impl CompletionRequest {
-    /// Estimates the heap memory of the prompts.
-    #[must_use]
-    pub fn heap_bytes(&self) -> usize {
+impl ParsedRequest for CompletionRequest {
+    fn params_mut(&mut self) -> &mut Params {
+        &mut self.params
+    }
+
+    fn heap_bytes(&self) -> usize {
         let bytes = |prompt: &PromptInput| match prompt {
             PromptInput::Text(text) => text.len(),
             PromptInput::Tokens(ids) => size_of_val(ids.as_slice()),
@@ -186,8 +201,7 @@ impl CompletionRequest {
         self.prompts.iter().map(bytes).sum()
     }
 
-    /// Reads a body.
-    pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
+    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
         let values = ValueBudget::new(limits.json_values_max);
         let mut fields = Fields::parse(body, &values)?;
         let model = model(&mut fields)?;

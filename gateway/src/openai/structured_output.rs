@@ -37,7 +37,7 @@ pub fn read(fields: &mut Fields) -> Read {
     asked.extend(structured_outputs(fields)?);
     let older = ["guided_json", "guided_regex", "guided_choice", "guided_grammar"];
     for (name, kind) in older.into_iter().zip(KINDS) {
-        asked.extend(one(fields, name, (name, kind))?);
+        asked.extend(one(fields, name, name, kind)?);
     }
     if let [first, second, ..] = asked.as_slice() {
         return Err(ValidateError::value(second.field, format!("cannot be combined with `{}`", first.field)));
@@ -97,7 +97,7 @@ fn structured_outputs(fields: &mut Fields) -> Read {
     ];
     let mut asked = Vec::new();
     for ((short, name), kind) in names.into_iter().zip(KINDS) {
-        asked.extend(one(&mut wished, short, (name, kind))?);
+        asked.extend(one(&mut wished, short, name, kind)?);
     }
     if wished.boolean("json_object")? == Some(true) {
         asked.push(Asked { guide: Guide::Object, field: "structured_outputs.json_object" });
@@ -122,7 +122,7 @@ enum Kind {
 
 const KINDS: [Kind; 4] = [Kind::Json, Kind::Regex, Kind::Choice, Kind::Grammar];
 
-fn one(fields: &mut Fields, short: &str, (field, kind): (&'static str, Kind)) -> Read {
+fn one(fields: &mut Fields, short: &str, field: &'static str, kind: Kind) -> Read {
     let guide = match kind {
         Kind::Json => fields.take(short).map(|schema| schema_of(schema, field)).transpose()?,
         Kind::Regex => fields.string(short)?.map(Guide::Regex),

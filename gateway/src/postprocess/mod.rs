@@ -3,6 +3,7 @@
 //! One rule holds for everything here: cut the same tokens into frames in any way, and the text, the
 //! log-probabilities, the finish reasons and the counts come out the same.
 
+pub mod delta;
 pub mod choice;
 pub mod detokenize;
 pub mod aggregator;
@@ -14,12 +15,12 @@ pub mod token_table;
 pub mod tool_parsers;
 pub mod usage;
 
-pub use choice::CallPiece;
+pub use delta::CallPiece;
 pub use choice::ChoiceText;
-pub use choice::Finish;
-pub use choice::Piece;
+pub use delta::Finish;
+pub use delta::Piece;
 pub use choice::TextRules;
-pub use choice::TokenEntry;
+pub use delta::TokenEntry;
 pub use detokenize::Detokenizer;
 pub use aggregator::Answer;
 pub use aggregator::Answers;

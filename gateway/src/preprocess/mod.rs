@@ -1,4 +1,4 @@
-//! From messages to token ids. Pure but for `cache`, which loads a model's tokenizer once.
+//! Chat template rendering and tokenization. Performs no I/O.
 
 mod tokenization_cache;
 pub mod tool_choice;
@@ -14,7 +14,6 @@ use serde_json::Value as Json;
 use starling_ids::TokenId;
 use thiserror::Error;
 
-pub(crate) use crate::state::tokenizer_registry::PromptModels;
 pub use tokenizer::EncodeOptions;
 pub use tokenizer::PromptModel;
 

@@ -4,7 +4,6 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::structured_output::Guide;
 
 use crate::ParserChoice;
-use crate::RequestLimits;
 use crate::admission::Ticket;
 use crate::state::App;
 use crate::state::unix_s;
@@ -17,8 +16,8 @@ use crate::openai::request::Params;
 use crate::openai::response::Shape;
 use crate::openai::tools::Forced;
 use crate::openai::tools::Tools;
-use crate::openai::validate;
-use crate::openai::validate::PromptOrigin;
+use crate::openai::generate_spec;
+use crate::openai::generate_spec::PromptOrigin;
 use crate::openai::validate::ValidateError;
 use crate::preprocess::Conversation;
 use crate::preprocess::EncodeOptions;
@@ -35,18 +34,6 @@ const ORIGIN: PromptOrigin = PromptOrigin { param: "messages" };
 
 impl ApiRequest for ChatRequest {
     const ROUTE: Route = Route::Chat;
-
-    fn from_body(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
-        Self::parse(body, limits)
-    }
-
-    fn memory_bytes(&self) -> usize {
-        self.heap_bytes()
-    }
-
-    fn params_mut(&mut self) -> &mut Params {
-        &mut self.params
-    }
 
     fn conversation_key(&self, tenant: &str) -> ConversationKey {
         ConversationKey::from_messages((tenant, &self.params.model), &self.messages)
@@ -80,7 +67,7 @@ impl ApiRequest for ChatRequest {
         let tools_bytes = tools.heap_bytes();
         let message = message_rules(format, reasoning, tools, &mut params)?;
         ticket.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;
-        let specs = vec![validate::spec(&params, &card, prompt.ids, ORIGIN, rand::random())?];
+        let specs = vec![generate_spec::spec(&params, &card, prompt.ids, ORIGIN, rand::random())?];
         Ok(PreprocessedRequest {
             card,
             model,

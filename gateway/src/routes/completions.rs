@@ -3,7 +3,6 @@
 use starling_ids::TokenId;
 use starling_protocol::model::ModelCard;
 
-use crate::RequestLimits;
 use crate::admission::Ticket;
 use crate::state::App;
 use super::dispatch::ApiRequest;
@@ -11,11 +10,10 @@ use crate::error::Fault;
 use crate::metrics::Route;
 use crate::openai::json_writer;
 use crate::openai::request::CompletionRequest;
-use crate::openai::request::Params;
 use crate::openai::request::PromptInput;
 use crate::openai::response::Shape;
-use crate::openai::validate;
-use crate::openai::validate::PromptOrigin;
+use crate::openai::generate_spec;
+use crate::openai::generate_spec::PromptOrigin;
 use crate::openai::validate::ValidateError;
 use crate::preprocess::EncodeOptions;
 use crate::preprocess::PromptModel;
@@ -27,18 +25,6 @@ const ORIGIN: PromptOrigin = PromptOrigin { param: "prompt" };
 
 impl ApiRequest for CompletionRequest {
     const ROUTE: Route = Route::Completions;
-
-    fn from_body(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError> {
-        Self::parse(body, limits)
-    }
-
-    fn memory_bytes(&self) -> usize {
-        self.heap_bytes()
-    }
-
-    fn params_mut(&mut self) -> &mut Params {
-        &mut self.params
-    }
 
     fn conversation_key(&self, tenant: &str) -> ConversationKey {
         ConversationKey::from_prompt((tenant, &self.params.model), &self.prompts)
@@ -61,7 +47,7 @@ impl ApiRequest for CompletionRequest {
         let seed = rand::random::<u64>();
         let spec = |(index, prompt)| {
             // Each prompt gets a distinct sampling seed. A client-provided seed overrides it for every prompt.
-            validate::spec(&params, &card, prompt, ORIGIN, seed.wrapping_add(index as u64 * u64::from(params.choices)))
+            generate_spec::spec(&params, &card, prompt, ORIGIN, seed.wrapping_add(index as u64 * u64::from(params.choices)))
         };
         let specs = prompts.into_iter().enumerate().map(spec).collect::<Result<_, _>>()?;
         let message = MessageRules::default();

@@ -19,7 +19,6 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::model::ModelVersion;
 use starling_protocol::model::ServedModel;
 
-use crate::RequestLimits;
 use crate::admission::Ticket;
 use crate::auth::identity::Who;
 use crate::auth::identity::header_priority;
@@ -28,8 +27,7 @@ use crate::state::Names;
 use crate::error::Fault;
 use crate::http::routing_headers::Manner;
 use crate::metrics::Route;
-use crate::openai::request::Params;
-use crate::openai::validate::ValidateError;
+use crate::openai::request::ParsedRequest;
 use crate::http::rate_limit_headers;
 use crate::http::json_response;
 use crate::generation::response::PreprocessedRequest;
@@ -43,15 +41,8 @@ const MODEL_VERSION: &str = "x-starling-model-version";
 const MAX_VERSIONS_TRIED: usize = 8;
 
 /// The request type of one generation endpoint.
-pub(crate) trait ApiRequest: Sized + Send + 'static {
+pub(crate) trait ApiRequest: ParsedRequest + Send + 'static {
     const ROUTE: Route;
-
-    fn from_body(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidateError>;
-
-    /// Approximate heap usage in bytes.
-    fn memory_bytes(&self) -> usize;
-
-    fn params_mut(&mut self) -> &mut Params;
 
     fn conversation_key(&self, tenant: &str) -> ConversationKey;
 
@@ -180,8 +171,8 @@ impl<R: ApiRequest> Dispatch<R> {
 
 async fn parse<R: ApiRequest>(app: &App, ticket: &mut Ticket, body: Bytes) -> Result<R, Fault> {
     let limits = app.config.limits.request;
-    let parsed = app.pool.run(ticket.tenant(), body.len(), move || R::from_body(&body, &limits)).await??;
-    ticket.set_memory(parsed.memory_bytes())?;
+    let parsed = app.pool.run(ticket.tenant(), body.len(), move || R::parse(&body, &limits)).await??;
+    ticket.set_memory(parsed.heap_bytes())?;
     Ok(parsed)
 }
 

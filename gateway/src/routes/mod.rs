@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Handlers for the OpenAI-compatible endpoints.
 
 pub(crate) mod models;
 pub(crate) mod dispatch;

@@ -40,7 +40,7 @@ use crate::error::Fault;
 use crate::error::HttpFault;
 use crate::http::routing_headers::Manner;
 use tokenizer_pool::TokenizerPool;
-use crate::preprocess::PromptModels;
+use crate::state::tokenizer_registry::PromptModels;
 use crate::quota::Quota;
 use crate::quota::Tenant;
 use version_affinity::VersionAffinity;

@@ -2,8 +2,8 @@
 //! `function` there, and the name and the arguments, fenced as code, behind the second mark.
 
 use crate::postprocess::tag_scanner::Marks;
-use super::Parser;
-use super::Sink;
+use super::parser::Parser;
+use super::parser::Sink;
 use super::json::Extent;
 use super::json::JsonValue;
 

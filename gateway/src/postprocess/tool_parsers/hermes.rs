@@ -1,8 +1,8 @@
 //! `<tool_call>{"name": "f", "arguments": {…}}</tool_call>`, with a list of such objects allowed between the marks.
 
 use crate::postprocess::tag_scanner::Marks;
-use super::Parser;
-use super::Sink;
+use super::parser::Parser;
+use super::parser::Sink;
 use super::json::CallObject;
 use super::json::Reading;
 

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use super::Sink;
-use super::Tool;
+use super::parser::Sink;
+use super::parser::Tool;
 
 /// Where a character stands that was given to [`JsonValue::push`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,8 +2,8 @@
 //! between the two: `[TOOL_CALLS]f[CALL_ID]a1b2c3d4e[ARGS]{…}` (Mistral Small 3, Magistral, Devstral).
 
 use crate::postprocess::tag_scanner::Marks;
-use super::Parser;
-use super::Sink;
+use super::parser::Parser;
+use super::parser::Sink;
 use super::json::CallObject;
 use super::json::Extent;
 use super::json::JsonValue;

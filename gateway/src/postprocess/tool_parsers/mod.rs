@@ -4,6 +4,7 @@
 //! the text was cut; `Sink` has the rules that hold for all of them.
 //! Never: a parser repairs or drops what a model wrote. What turns out to be no call is text.
 
+mod parser;
 mod deepseek;
 mod glm;
 mod hermes;
@@ -15,26 +16,20 @@ mod qwen_coder;
 mod tests;
 mod xml_arguments;
 
+pub use parser::Tool;
+use parser::Parser;
+use parser::Calls;
+use parser::Sink;
 use std::fmt::Debug;
 use std::str::FromStr;
 use std::sync::Arc;
 
 use serde::Deserialize;
 use serde::Serialize;
-use serde_json::Value as Json;
 
-use super::CallPiece;
 use super::Piece;
 use super::UnknownParser;
 
-/// A tool that a model may call.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Tool {
-    /// Its name.
-    pub name: String,
-    /// JSON schema of its arguments.
-    pub parameters: Json,
-}
 
 /// A way to write tool calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,14 +104,6 @@ pub struct ToolRules {
     pub one: bool,
 }
 
-/// Reads one answer.
-trait Parser: Debug + Send {
-    /// Takes the next character.
-    fn push(&mut self, c: char, out: &mut Sink<'_>);
-
-    /// The text is over: gives back as text what was held and is no call.
-    fn finish(&mut self, out: &mut Sink<'_>);
-}
 
 /// The calls of one answer while it grows.
 #[derive(Debug)]
@@ -126,22 +113,7 @@ pub(crate) struct ToolText {
     calls: Calls,
 }
 
-#[derive(Debug, Default)]
-struct Calls {
-    begun: u32,
-    /// The last one has not ended.
-    open: bool,
-    /// It has no arguments yet.
-    bare: bool,
-    /// White space that is shown when text follows: that around calls belongs to their marks.
-    space: String,
-}
 
-/// Where a parser puts what it reads: text, and calls one after the other.
-struct Sink<'a> {
-    calls: &'a mut Calls,
-    piece: &'a mut Piece,
-}
 
 impl ToolText {
     /// An answer without text.
@@ -174,51 +146,3 @@ impl ToolText {
     }
 }
 
-impl Sink<'_> {
-    fn text(&mut self, text: &str) {
-        let end = text.trim_end().len();
-        if end > 0 {
-            self.piece.text.push_str(&self.calls.space);
-            self.piece.text.push_str(&text[..end]);
-            self.calls.space.clear();
-        }
-        self.calls.space.push_str(&text[end..]);
-    }
-
-    fn begin(&mut self, name: &str) {
-        self.end();
-        self.calls.space.clear();
-        self.piece.calls.push(CallPiece {
-            index: self.calls.begun,
-            name: Some(name.to_owned()),
-            arguments: String::new(),
-        });
-        self.calls.begun += 1;
-        (self.calls.open, self.calls.bare) = (true, true);
-    }
-
-    fn arguments(&mut self, text: &str) {
-        if text.is_empty() {
-            return;
-        }
-        self.calls.bare = false;
-        let index = self.calls.begun.saturating_sub(1);
-        match self.piece.calls.last_mut() {
-            Some(last) if last.index == index => last.arguments.push_str(text),
-            _ => self.piece.calls.push(CallPiece { index, name: None, arguments: text.to_owned() }),
-        }
-    }
-
-    /// True while a call has begun and not ended.
-    fn open(&self) -> bool {
-        self.calls.open
-    }
-
-    /// Ends the open call, if there is one. Clients run no call without arguments, so it gets an empty object.
-    fn end(&mut self) {
-        if self.calls.open && self.calls.bare {
-            self.arguments("{}");
-        }
-        self.calls.open = false;
-    }
-}

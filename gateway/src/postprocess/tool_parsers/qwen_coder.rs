@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::postprocess::tag_scanner::Marks;
-use super::Parser;
-use super::Sink;
-use super::Tool;
+use super::parser::Parser;
+use super::parser::Sink;
+use super::parser::Tool;
 use super::xml_arguments::Values;
 
 const OPEN: &str = "<tool_call>";

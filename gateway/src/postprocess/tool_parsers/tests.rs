@@ -1,5 +1,6 @@
 //! Answers as models write them, and what becomes of them.
 
+use serde_json::Value as Json;
 use serde_json::json;
 
 use super::*;

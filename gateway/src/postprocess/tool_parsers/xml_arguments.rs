@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use serde_json::Value as Json;
 
-use super::Sink;
-use super::Tool;
+use super::parser::Sink;
+use super::parser::Tool;
 
 /// The arguments of one call after the other.
 #[derive(Debug)]
