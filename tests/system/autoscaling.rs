@@ -31,7 +31,8 @@ async fn now(cluster: &Cluster, node: &Node, role: &str) -> u64 {
 /// Sends one request after the other, several at a time, until `state` is there.
 async fn under_load<F: Future<Output = bool>>(
     what: &str,
-    (node, clients): (&Node, usize),
+    node: &Node,
+    clients: usize,
     body: impl Fn(usize, usize) -> Value,
     state: impl FnMut() -> F,
 ) {
@@ -65,7 +66,7 @@ async fn a_side_that_starves_gets_a_worker_of_the_other_and_gives_it_back_when_t
     until("it looks", PATIENCE, async || of("prefill").await == 1 && of("decode").await == 3).await;
     // Long prompts that nobody has seen before, and short answers.
     let long = |kind: usize, turn: usize| ask_long(&model, &format!("{kind} {turn} {}", "of the sea ".repeat(90)), 2);
-    under_load("a worker computes prompts", (&front, 6), long, async || of("prefill").await >= 2).await;
+    under_load("a worker computes prompts", &front, 6, long, async || of("prefill").await >= 2).await;
     assert!(cluster.lists("answers", &front).await && of("decode").await >= 1, "one that answers stays");
     let said = plan(&cluster, &front).await;
     // The history is newest first and may also hold scaling advice.
@@ -79,7 +80,7 @@ async fn a_side_that_starves_gets_a_worker_of_the_other_and_gives_it_back_when_t
     // A prefill worker may become a decode worker or an aggregated one.
     let before = of("prefill").await;
     let short = |kind: usize, turn: usize| ask_long(&model, &format!("{kind} {turn}"), 16);
-    under_load("it answers again", (&front, 10), short, async || of("decode").await + of("both").await > 4 - before)
+    under_load("it answers again", &front, 10, short, async || of("decode").await + of("both").await > 4 - before)
         .await;
     drop(answers);
 }
@@ -118,7 +119,7 @@ async fn the_hook_is_told_what_is_wanted_and_whom_to_stop_and_another_router_lea
     let model = two.model.clone();
     until("somebody leads", PATIENCE, async || now(&cluster, &one, "both").await == 1).await;
     let body = |kind: usize, turn: usize| ask_long(&model, &format!("{kind} {turn}"), 100);
-    under_load("the hook is told", (&two, 8), body, async || order(&files).is_some()).await;
+    under_load("the hook is told", &two, 8, body, async || order(&files).is_some()).await;
     let told = order(&files).unwrap();
     assert_eq!((&told["version"], &told["model"]), (&json!(1), &json!(model)), "{told}");
     assert_eq!(told["roles"][0], json!({"role": "both", "now": 1, "wanted": 2}), "{told}");

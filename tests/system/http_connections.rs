@@ -32,7 +32,7 @@ use crate::support::harness::ask;
 use crate::support::harness::ask_long;
 use crate::support::harness::client;
 use crate::support::harness::until;
-use crate::support::network::measurements::bar;
+use crate::support::network::measurements::target;
 use crate::support::network::measurements::lasting;
 use crate::support::network::measurements::seconds;
 
@@ -156,8 +156,8 @@ async fn lif_08_over_sockets_health_is_quick_beside_many_slow_readers() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     times.sort_by(f64::total_cmp);
-    // The slowest of a hundred is the scheduler's on a busy machine; the bar is for the run in full.
-    bar(&format!("/health beside {count} slow readers, median, ms"), times[times.len() / 2], 100.0);
+    // The slowest of a hundred is the scheduler's on a busy machine; the target is for the run in full.
+    target(&format!("/health beside {count} slow readers, median, ms"), times[times.len() / 2], 100.0);
     let slowest = Duration::from_secs_f64(times[times.len() - 1] / 1e3);
     seconds(&format!("/health beside {count} slow readers, slowest"), slowest, 1.0);
     drop(readers);

@@ -1,4 +1,4 @@
-//! Nodes that are frozen, thawed and killed, on a network of their own: bars A, D and E of the mesh.
+//! Nodes that are frozen, thawed and killed, on a network of their own: targets A, D and E of the mesh.
 
 use std::time::Duration;
 use std::time::Instant;
@@ -9,7 +9,7 @@ use crate::support::harness::ask;
 use crate::support::harness::model;
 use crate::support::network::observer::settled;
 use crate::support::network::observer::settled_for;
-use crate::support::network::measurements::bar;
+use crate::support::network::measurements::target;
 use crate::support::network::measurements::lasting;
 use crate::support::network::measurements::seconds;
 use crate::support::network::cluster::Lab;
@@ -59,7 +59,7 @@ async fn mesh_a_a_frozen_node_is_alive_everywhere_soon_after_it_thaws() {
     seconds(&format!("A: frozen {} s, alive everywhere after thawing", freeze.as_secs()), back, 5.0);
     let told: Vec<_> = watch.end().into_iter().filter(|(lapse, _)| lapse.state == "down").collect();
     eprintln!("others seen down: {told:?}");
-    bar("A: others declared down by the freeze", told.len() as f64, 0.0);
+    target("A: others declared down by the freeze", told.len() as f64, 0.0);
     lab.done();
 }
 
@@ -87,7 +87,7 @@ async fn mesh_d_a_frozen_gateways_workers_stay_and_serve() {
     let back = settled_for("alive everywhere", PATIENCE, HOLD, || lab.eyes.one_cluster(&all, &names)).await;
     seconds("D: the frozen gateway is back everywhere", back, 5.0);
     let gone: Vec<_> = watch.end().into_iter().filter(|(lapse, _)| lapse.state == "down").collect();
-    bar("D: workers that left a table", gone.len() as f64, 0.0);
+    target("D: workers that left a table", gone.len() as f64, 0.0);
     settled("all instances", PATIENCE, || lab.eyes.same_instances(&all, 6)).await;
     serves(&g1, &w1.model, Duration::from_secs(1)).await;
     lab.done();

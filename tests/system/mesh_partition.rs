@@ -10,7 +10,7 @@ use crate::support::harness::client;
 use crate::support::harness::until;
 use crate::support::network::observer::settled;
 use crate::support::network::observer::settled_for;
-use crate::support::network::measurements::bar;
+use crate::support::network::measurements::target;
 use crate::support::network::measurements::lasting;
 use crate::support::network::measurements::seconds;
 use crate::support::network::cluster::Lab;
@@ -127,8 +127,8 @@ async fn one_way(mute: bool) {
     let how = if mute { "nobody hears one of ten" } else { "one of ten hears nobody" };
     let (secs, down) = (apart.as_secs(), down.len() as f64);
     seconds(&format!("{how}, {secs} s, mended: one cluster after"), whole, 15.0);
-    bar(&format!("{how}, {secs} s: false downs among the other nine"), down, 0.0);
-    bar(&format!("{how}, {secs} s: requests that failed"), failed.len() as f64, 0.0);
+    target(&format!("{how}, {secs} s: false downs among the other nine"), down, 0.0);
+    target(&format!("{how}, {secs} s: requests that failed"), failed.len() as f64, 0.0);
     lab.done();
 }
 

@@ -1,4 +1,4 @@
-//! Nodes that come back: under their name, at another address, before their seed, all at once; bars B and C.
+//! Nodes that come back: under their name, at another address, before their seed, all at once; targets B and C.
 
 use std::time::Duration;
 

@@ -9,13 +9,13 @@ use starling_cuda::Staging;
 use starling_cuda::Stream;
 use starling_kv_transport::page_sum;
 
-use crate::Outcome;
-use crate::work::PATIENCE;
-use crate::work::awaited;
-use crate::work::back;
-use crate::work::check;
-use crate::work::pattern;
-use crate::work::scattered;
+use crate::workload::Outcome;
+use crate::workload::PATIENCE;
+use crate::workload::awaited;
+use crate::workload::back;
+use crate::workload::check;
+use crate::workload::pattern;
+use crate::workload::scattered;
 
 const PAGE: u64 = 16 << 10;
 const PLACES: u64 = 4096;

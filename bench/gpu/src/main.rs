@@ -6,24 +6,23 @@
 #![allow(clippy::print_stdout, reason = "a program whose output is its result")]
 
 mod checks;
-mod peer;
-mod rates;
-mod staged;
-mod work;
+mod ipc;
+mod bandwidth;
+mod host_staging;
+mod workload;
 
 use std::process::ExitCode;
 
 use starling_cuda::CudaError;
 use starling_cuda::Gpu;
-
-type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
+use workload::Outcome;
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => everything(),
         ["compile"] => starling_cuda::compile().map(|ptx| print!("{ptx}")).map_err(Into::into),
-        ["peer", ticket, pages] => peer::child(ticket, pages),
+        ["peer", ticket, pages] => ipc::child(ticket, pages),
         _ => Err("usage: starling-gpu-check [compile]".into()),
     };
     match outcome {
@@ -44,11 +43,11 @@ fn everything() -> Outcome<()> {
         opened => opened?,
     };
     let (free, total) = gpu.memory()?;
-    println!("{}, {:.1} of {:.1} GiB free; seed {}", gpu.name(), work::gib(free), work::gib(total), work::SEED);
+    println!("{}, {:.1} of {:.1} GiB free; seed {}", gpu.name(), workload::gib(free), workload::gib(total), workload::SEED);
     checks::all(&gpu)?;
-    rates::all(&gpu)?;
-    staged::all(&gpu)?;
-    peer::parent(&gpu)?;
+    bandwidth::all(&gpu)?;
+    host_staging::all(&gpu)?;
+    ipc::parent(&gpu)?;
     println!("all checks hold");
     Ok(())
 }

@@ -41,7 +41,7 @@ pub(crate) fn measure(runs: usize) -> Result<(), Failure> {
                 let mut ms = Vec::new();
                 let mut outcomes = Vec::new();
                 for _ in 0..runs {
-                    let Some((took, outcome)) = disturb(&here, &local, (kind, direction), fault)? else { break };
+                    let Some((took, outcome)) = disturb(&here, &local, kind, direction, fault)? else { break };
                     ms.push(took.as_secs_f64() * 1e3);
                     outcomes.push(outcome);
                 }
@@ -92,7 +92,8 @@ fn moving(session: &Session, batch: Batch) -> starling_kv_transport::Transfer {
 fn disturb(
     here: &Fabric,
     local: &Region,
-    (kind, direction): (TransportKind, Direction),
+    kind: TransportKind,
+    direction: Direction,
     fault: Signal,
 ) -> Result<Option<(Duration, String)>, Failure> {
     let peer = Peer::start()?;

@@ -2,13 +2,13 @@
 //!
 //! `transfer ours [mem|shm|ucx|tcp ...]` | `transfer limits` | `transfer faults [RUNS]` | `transfer idle [SECONDS]`
 //!
-//! Prints one line of JSON for each measurement; `bench/compare_transfer.py` runs it beside other libraries and makes the
+//! Prints one line of JSON for each measurement; `bench/peers/compare_transfer.py` runs it beside other libraries and makes the
 //! table.
 
 mod faults;
-mod limits;
-mod loads;
-mod ours;
+mod baselines;
+mod workloads;
+mod transports;
 mod peer;
 
 /// Anything that went wrong ends the measurement.
@@ -18,12 +18,12 @@ fn main() -> Result<(), Failure> {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let number = |usual| words.get(1).map_or(Ok(usual), |word| word.parse::<usize>());
     match words.first().map(String::as_str) {
-        Some("ours") => ours::measure(&words[1..]),
-        Some("limits") => limits::measure(),
+        Some("ours") => transports::measure(&words[1..]),
+        Some("limits") => baselines::measure(),
         Some("faults") => faults::measure(number(10)?),
         Some("idle") => faults::idle(number(10)? as u64),
         Some("serve") => peer::serve(),
-        Some("serve-bare") => limits::serve(),
+        Some("serve-bare") => baselines::serve(),
         _ => Err("transfer ours|limits|faults|idle".into()),
     }
 }

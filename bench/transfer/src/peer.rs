@@ -27,7 +27,7 @@ use starling_kv_transport::Region;
 use starling_kv_transport::RegionId;
 
 use crate::Failure;
-use crate::loads::MEMORY;
+use crate::workloads::MEMORY;
 
 /// What to show for a direction.
 pub(crate) fn token(direction: Direction) -> GrantToken {

@@ -21,7 +21,7 @@ use tokio::process::Child;
 use tokio::process::ChildStdout;
 use tokio::process::Command;
 
-/// Longest wait for any single state, generous because machines are slow; bars are checked by their own figures.
+/// Longest wait for any single state, generous because machines are slow; targets are checked by their own figures.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// One cluster at a time in this process, so that measured seconds mean something under plain `cargo test` too.

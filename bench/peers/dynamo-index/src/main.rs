@@ -1,20 +1,20 @@
 //! Replays an operation log on `ThreadPoolIndexer` over `ConcurrentRadixTreeCompressed`, by the same code as ours.
 
-#[path = "../../../src/index_bench/command.rs"]
+#[path = "../../../micro/src/prefix_index/command.rs"]
 mod command;
-#[path = "../../../src/index_bench/cpu.rs"]
+#[path = "../../../micro/src/prefix_index/cpu.rs"]
 mod cpu;
-#[path = "../../../src/index_bench/drive.rs"]
-mod drive;
-#[path = "../../../src/index_bench/heap.rs"]
+#[path = "../../../micro/src/prefix_index/replay.rs"]
+mod replay;
+#[path = "../../../micro/src/prefix_index/heap.rs"]
 mod heap;
-#[path = "../../../src/index_bench/log.rs"]
-mod log;
-#[path = "../../../src/index_bench/oracle.rs"]
+#[path = "../../../micro/src/prefix_index/operation_log.rs"]
+mod operation_log;
+#[path = "../../../micro/src/prefix_index/oracle.rs"]
 mod oracle;
 
 use command::Command;
-use drive::Subject;
+use replay::Subject;
 use dynamo_kv_router::{
     ConcurrentRadixTreeCompressed, LocalBlockHash, RouterEvent, SyncIndexer, ThreadPoolIndexer,
     protocols::{
@@ -22,7 +22,7 @@ use dynamo_kv_router::{
         KvCacheStoredBlockData,
     },
 };
-use log::{Log, Op, mix};
+use operation_log::{Log, Op, mix};
 
 #[global_allocator]
 static HEAP: heap::Counting = heap::Counting;

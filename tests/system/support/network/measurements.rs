@@ -1,4 +1,4 @@
-//! Measured figures against their bars: printed, and kept for `bench/mesh_bars.py` when it asks.
+//! Measured figures against their targets: printed, and kept for `bench/serving/network_faults.py` when it asks.
 
 use std::fs::File;
 use std::io::Write;
@@ -15,16 +15,16 @@ fn append(path: impl AsRef<std::path::Path>, line: &str) {
     }
 }
 
-/// Notes a figure and fails when it is above its bar. `name` says what was measured, with its unit. Where figures are
-/// gathered, a missed bar is only noted, so that the rest of the test is measured too.
-pub(crate) fn bar(name: &str, seen: f64, at_most: f64) {
+/// Notes a figure and fails when it is above its target. `name` says what was measured, with its unit. Where figures are
+/// gathered, a missed target is only noted, so that the rest of the test is measured too.
+pub(crate) fn target(name: &str, seen: f64, at_most: f64) {
     check(name, seen, at_most, at_most);
 }
 
 fn check(name: &str, seen: f64, at_most: f64, limit: f64) {
-    eprintln!("figure: {name}: {seen:.2} (bar {at_most})");
+    eprintln!("figure: {name}: {seen:.2} (target {at_most})");
     if let Some(path) = std::env::var_os("STARLING_FIGURES") {
-        let line = serde_json::json!({"name": name, "seen": seen, "bar": at_most, "ok": seen <= at_most});
+        let line = serde_json::json!({"name": name, "seen": seen, "target": at_most, "ok": seen <= at_most});
         append(path, &line.to_string());
         return;
     }
@@ -36,7 +36,7 @@ pub(crate) fn seconds(name: &str, took: Duration, at_most: f64) {
     check(&format!("{name}, s"), took.as_secs_f64(), at_most, at_most * TIMING_SLACK);
 }
 
-/// How long a fault lasts: `short` in every run, `long` when the bars are measured in full.
+/// How long a fault lasts: `short` in every run, `long` when the targets are measured in full.
 pub(crate) fn lasting(short: u64, long: u64) -> Duration {
     let full = std::env::var_os("STARLING_LONG").is_some_and(|value| value == "1");
     Duration::from_secs(if full { long } else { short })
