@@ -1,13 +1,13 @@
-# `make up` builds everything and starts a node; `make test` runs every test. The rest is for people who change it.
+# `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
 .PHONY: up test chaos valgrind miri model bench lint fmt doc ci help
 
-help:           ## this list
+help:           ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
 
-up:             ## build, start a node, which brings the model; ARGS="--http 0.0.0.0:8000" goes to `starling up`
+up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed to `starling up`
 	@scripts/up.sh $(ARGS)
 
-test:           ## every test, the openai SDK included
+test:           ## run all tests, including the OpenAI SDK test
 	@scripts/test.sh $(ARGS)
 
 chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seeds, 75 s each
@@ -26,21 +26,24 @@ miri:           ## region locking and the compute pool under Miri; needs `rustup
 	PROPTEST_CASES=4 MIRIFLAGS=-Zmiri-disable-isolation \
 		cargo +nightly miri test -p starling-kv-transport -p starling-backend-cpu --lib --target-dir target/miri -- $(UNSAFE_TESTS)
 
-model:          ## bring the default model from the Hugging Face hub and print its folder
+model:          ## download the default model from the Hugging Face hub and print its folder
 	@cargo run --locked --quiet --bin starling -- fetch
 
-bench:          ## the benchmarks; their figures are recorded in bench/RESULTS.md
-	cargo run --release --locked -p starling-bench -- $(ARGS)
+bench:          ## list the benchmarks, or run one: ARGS="links --all"
+	@python3 bench/run.py $(ARGS)
 
-lint:           ## formatting, lints, sizes: nothing is written
+lint:           ## check formatting, spelling, dependency policy, Markdown links and Clippy lints
 	cargo fmt --all --check
+	scripts/lint_tool.sh typos
+	scripts/lint_tool.sh cargo-deny --locked --workspace --log-level error check licenses bans
+	python3 scripts/check_links.py
 	cargo clippy --locked --workspace --all-targets -- -D warnings
 
-fmt:            ## format
+fmt:            ## format the Rust code
 	cargo fmt --all
 
-doc:            ## build the documentation, warnings are errors
+doc:            ## build the documentation; warnings are errors
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
 
-ci:             ## what continuous integration runs
+ci:             ## run the CI pipeline
 	bash .ci/run

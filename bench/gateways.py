@@ -1,221 +1,211 @@
-"""Gateways beside each other: requests and tokens a second, waits, and what each costs the gateway's processor.
+#!/usr/bin/env python3
+"""Compares gateways on throughput, latency and CPU cost, in interleaved rounds.
 
-  cargo build --release -p starling -p starling-bench-http
-  python3 bench/gateways.py [--gateways starling,smg,sglang] [--peers DIR] [--cases short,long] [--rounds 3] [--step-ms 10] [--memory]
+  bench/run.py gateways --gateways starling,smg,sglang,vllm --peers DIR
+  bench/run.py gateways --baseline OLD_STARLING_BINARY
 
-Each gateway runs on core 0 alone, in front of four workers on core 1, where the load comes from as well. Those of Starling are
-nodes with the simulated engine, those of the others servers that compute nothing (`http-load answer`); steps take no time, or
---step-ms. The gateways take turns within a run. Processor times come from /proc, so they hold beside other work; rates do not.
-DIR has a virtual environment for each peer: `smg` (PyPI smg 1.13.0), `sglang` (sglang-router 0.3.2), `vllm` (vllm-router),
-`dynamo` (ai-dynamo, see `dynamo` below).
+Each gateway is pinned to core 0; its four workers and the load generator share core 1. Starling's workers run the
+simulated engine, and the other gateways proxy to mock OpenAI servers. On a busy machine, compare CPU time, not rates.
+
+DIR contains one virtual environment per peer: `smg` (PyPI smg), `sglang` (sglang-router) and `vllm` (vllm-router).
 """
 
-import argparse
 import contextlib
-import json
 import os
-import pathlib
-import socket
 import statistics
 import subprocess
 import tempfile
 import time
-import urllib.request
+from pathlib import Path
+from typing import NamedTuple
 
-import nodes
+from harness import (
+    RELEASE,
+    ROOT,
+    Cluster,
+    free_port,
+    print_header,
+    print_row,
+    run_json,
+    serving_parser,
+    terminate,
+    wait_for,
+)
 
-HERE = pathlib.Path(__file__).resolve().parent.parent
-MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-TICK = os.sysconf("SC_CLK_TCK")
-WORKERS = 4
-# What is asked. `distinct` prompts are used in turns; without it every prompt is new.
+NUM_WORKERS = 4
+STREAM_TOKENS = 256
+# Load generator flags. `--distinct N` cycles through N prompts; otherwise every prompt is unique.
 CASES = {
     "short": "--words 200 --distinct 200",
     "long": "--words 4000 --distinct 200",
     "new": "--words 4000 --connections 16",
-    "stream": "--words 20 --tokens 256 --stream",
+    "stream": f"--words 20 --tokens {STREAM_TOKENS} --stream",
     "first": "--words 200 --distinct 200 --stream --rate 100",
     "first-long": "--words 4000 --distinct 200 --stream --rate 50",
 }
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+# Per-request logging is disabled because it costs these gateways a quarter of their throughput.
+PEER_COMMANDS = {
+    "smg": "smg launch --policy cache_aware --log-level warn",
+    "sglang": "python -m sglang_router.launch_router --policy cache_aware --log-level warn",
+    # Round-robin is vllm-router's fastest mode: its cache-aware policy calls a worker to tokenize each prompt.
+    "vllm": "vllm-router --policy round_robin --log-level warning",
+}
+# Aliases of --max-num-seqs and --max-num-batched-tokens that older baseline binaries also accept.
+BATCH_FLAGS = ["--sequences-max", 256, "--batch-tokens-max", 65536]
 
 
 @contextlib.contextmanager
-def core(number):
-    """What is started meanwhile runs on that core alone."""
-    before = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, {number})
+def pinned_to(core):
+    """Pins the processes started inside the block to one core."""
+    previous = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {core})
     try:
         yield
     finally:
-        os.sched_setaffinity(0, before)
+        os.sched_setaffinity(0, previous)
 
 
-def children(pid):
-    listed = pathlib.Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    return [pid, *(deeper for child in listed for deeper in children(int(child)))]
+def read_process_tree(pid, file):
+    """Yields /proc/PID/FILE of a process and its descendants."""
+    yield Path(f"/proc/{pid}/{file}").read_text()
+    for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
+        yield from read_process_tree(child, file)
 
 
-class Gateway:
-    """A process that listens, with all that it started."""
-
-    model = "mock"
-
-    def __init__(self, name, process, address):
-        self.name, self.process, self.address = name, process, address
+class Gateway(NamedTuple):
+    name: str
+    pid: int
+    address: str
+    model: str
 
     def cpu_seconds(self):
-        stats = [pathlib.Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split() for pid in children(self.process.pid)]
-        return sum(int(stat[11]) + int(stat[12]) for stat in stats) / TICK
+        stats = [text.rsplit(")", 1)[1].split() for text in read_process_tree(self.pid, "stat")]
+        return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
 
-    def resident_mb(self):
-        pages = [int(pathlib.Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in children(self.process.pid)]
-        return sum(pages) * os.sysconf("SC_PAGE_SIZE") / 1e6
-
-    def end(self):
-        self.process.terminate()
-        try:
-            self.process.wait(10)
-        except subprocess.TimeoutExpired:
-            self.process.kill()
+    def rss_mb(self):
+        pages = sum(int(text.split()[1]) for text in read_process_tree(self.pid, "statm"))
+        return pages * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
-class Starling(Gateway):
-    """A node with gateway and router, and one node for each worker."""
-
-    def __init__(self, args, folder):
-        timing = folder / "timing.toml"
-        terms = {"step_ms": args.step_ms, "prefill_token_ms": 0, "attention_million_ms": 0, "decode_sequence_ms": 0, "context_token_ms": 0}
-        timing.write_text("[curve.terms]\n" + "".join(f"{name} = {float(ms)}\n" for name, ms in terms.items()))
-        self.cluster = nodes.Cluster(args.binary, "gateways")
-        with core(0):
-            process, facts = self.cluster.add("front", "--role", "router,gateway")
-        with core(1):
-            for index in range(WORKERS):
-                self.cluster.add(f"worker-{index}", "--role", "worker", "--workers", "1", "--engine", "simulated", "--model", args.model,
-                                 "--timing", str(timing), "--sequences-max", "256", "--batch-tokens-max", "65536")
-        self.cluster.ready(WORKERS)
-        super().__init__("starling", process, facts["http"])
-        self.model = self.cluster.model
-
-    def end(self):
-        self.cluster.end()
+def start_starling(name, binary, args, cleanup):
+    cluster = cleanup.enter_context(Cluster(binary, "--engine", "simulated", "--model", args.model, *BATCH_FLAGS))
+    timing = cluster.directory / "timing.toml"
+    timing.write_text(
+        f"[curve.terms]\nstep_ms = {float(args.step_ms)}\n"
+        "prefill_token_ms = 0.0\nattention_million_ms = 0.0\ndecode_sequence_ms = 0.0\ncontext_token_ms = 0.0\n"
+    )
+    with pinned_to(0):
+        node = cluster.add_gateway()
+    with pinned_to(1):
+        for index in range(NUM_WORKERS):
+            cluster.add_worker(f"worker-{index}", "--timing", timing)
+    cluster.wait_ready(NUM_WORKERS)
+    return Gateway(name, node.process.pid, node.http, cluster.model)
 
 
-def launched(name, args, folder, command, environment=None):
-    """A peer in front of the servers of this run."""
-    port = free_port()
-    filled = [word.format(port=port, metrics=free_port()) for word in command]
-    with core(0), open(folder / f"{name}.log", "wb") as log:
-        process = subprocess.Popen(filled, stdout=log, stderr=log, env={**os.environ, **(environment or {})})
-    gateway = Gateway(name, process, f"127.0.0.1:{port}")
-    for _ in range(600):
-        with contextlib.suppress(OSError):
-            if ask(args, gateway, "--words 5 --connections 1 --requests 8")["requests"] == 8:
-                return gateway
-        if process.poll() is not None:
-            break
-        time.sleep(0.2)
-    raise SystemExit(f"{name} does not answer: {(folder / f'{name}.log').read_text()[-2000:]}")
+def start_mock_server(args, cleanup):
+    address = f"127.0.0.1:{free_port()}"
+    with pinned_to(1):
+        cleanup.callback(terminate, subprocess.Popen([args.load, "serve", address, "--step-ms", str(args.step_ms)]))
+    return f"http://{address}"
 
 
-def start(name, args, folder, servers):
-    """Starts the gateway of that name; log level warn, where informing of every request costs the others a quarter."""
-    urls = [f"http://{server}" for server in servers]
-    common = ["--host", "127.0.0.1", "--port", "{port}", "--prometheus-port", "{metrics}", "--policy", "cache_aware", "--log-level", "warn"]
-    python = str(args.peers / name / "bin" / "python")
+def start_gateway(name, args, cleanup):
     if name == "starling":
-        return Starling(args, folder)
-    if name == "smg":
-        return launched(name, args, folder, [str(args.peers / "smg/bin/smg"), "launch", *common, "--worker-urls", *urls])
-    if name == "sglang":
-        return launched(name, args, folder, [python, "-m", "sglang_router.launch_router", *common, "--worker-urls", *urls])
-    if name == "vllm":
-        # Cache-aware, it has every prompt tokenized by a worker first; as a plain proxy it is at its best.
-        common[-3:] = ["round_robin", "--log-level", "warning"]
-        return launched(name, args, folder, [str(args.peers / "vllm/bin/vllm-router"), *common, "--worker-urls", *urls])
-    raise SystemExit(f"no gateway is called {name}; there are starling, smg, sglang and vllm")
+        return start_starling(name, args.binary, args, cleanup)
+    if name not in PEER_COMMANDS:
+        raise SystemExit(f"unknown gateway {name!r}; expected starling, {', '.join(PEER_COMMANDS)}")
+    port = free_port()
+    command = f"{PEER_COMMANDS[name]} --host 127.0.0.1 --port {port} --prometheus-port {free_port()}".split()
+    command[0] = args.peers / name / "bin" / command[0]
+    command += ["--worker-urls", *(start_mock_server(args, cleanup) for _ in range(NUM_WORKERS))]
+    log = cleanup.enter_context(tempfile.TemporaryFile("w+"))
+    with pinned_to(0):
+        process = subprocess.Popen(command, stdout=log, stderr=log)
+    cleanup.callback(terminate, process, 10)
+    gateway = Gateway(name, process.pid, f"127.0.0.1:{port}", "mock")
+
+    def is_serving():
+        if process.poll() is not None:
+            log.seek(0)
+            raise SystemExit(f"{name} exited: {log.read()[-2000:]}")
+        return send_load(args, gateway, "--words 5 --connections 1 --requests 8")["requests"] == 8
+
+    wait_for(name, is_serving, timeout=120, interval=0.2)
+    return gateway
 
 
-def ask(args, gateway, what):
-    """Runs the load and returns what it saw."""
-    command = [str(args.load), "ask", gateway.address, "--model", gateway.model, "--text", str(HERE / "ARCHITECTURE.md"), *what.split()]
-    with core(1):
-        done = subprocess.run(command, capture_output=True, text=True, check=True)
-    return json.loads(done.stdout)
+def send_load(args, gateway, flags):
+    corpus = ROOT / "ARCHITECTURE.md"
+    with pinned_to(1):
+        return run_json(args.load, "load", gateway.address, "--model", gateway.model, "--text", corpus, *flags.split())
 
 
 def measure(args, gateway, case):
-    """One turn of one gateway; `cpu_ms` is for a request, `cpu_us` for a token."""
-    # Prompts that are used in turns are the same ones in every turn.
-    seed = (lambda: 7) if "--distinct" in CASES[case] else time.monotonic_ns
-    ask(args, gateway, f"{CASES[case]} --seconds 0.5 --seed {seed()}")
-    before = gateway.cpu_seconds()
-    seen = ask(args, gateway, f"{CASES[case]} --seconds {args.seconds} --seed {seed()}")
-    spent = gateway.cpu_seconds() - before
-    whole = 256 if case == "stream" else 1
-    if seen["failed"] or seen["events_each"] < whole * ("stream" in CASES[case]):
-        raise SystemExit(f"{gateway.name}, {case}: {seen}")
-    seen["cpu_ms"] = spent * 1e3 / seen["requests"]
-    seen["cpu_us"] = spent * 1e6 / seen["requests"] / whole
-    return seen
+    """Warms up a gateway and measures one round."""
+
+    def load_for(seconds):
+        seed = 7 if "--distinct" in CASES[case] else time.monotonic_ns()
+        return send_load(args, gateway, f"{CASES[case]} --seconds {seconds} --seed {seed}")
+
+    load_for(0.5)
+    cpu_before = gateway.cpu_seconds()
+    result = load_for(args.seconds)
+    cpu_seconds = gateway.cpu_seconds() - cpu_before
+    min_events = STREAM_TOKENS if case == "stream" else int("--stream" in CASES[case])
+    if result["failed"] or result["events_each"] < min_events:
+        raise SystemExit(f"{gateway.name} failed case {case}: {result}")
+    return result | {"cpu_ms": cpu_seconds * 1e3 / result["requests"]}
 
 
-def show(name, case, turns):
-    """Medians of all turns, one row."""
-    middle = lambda of: statistics.median(map(of, turns))  # noqa: E731
-    cells = [f"{middle(lambda t: t['requests_s']):,.0f}", f"{middle(lambda t: t['tokens_s']):,.0f}"]
-    cells += [" / ".join(f"{middle(lambda t, key=key, at=at: t[key][at]):.2f}" for at in (0, 1)) for key in ("first_ms", "whole_ms")]
-    cells += [f"{middle(lambda t: t['cpu_ms']):.3f}", f"{middle(lambda t: t['cpu_us']):.2f}" if case == "stream" else "–"]
-    print(f"| {case} | {name} | {' | '.join(cells)} |", flush=True)
+def report(name, case, rounds, baseline):
+    """Prints the medians over rounds, with the median of the per-round ratios to the baseline if there is one."""
 
+    def median(key, spec, scale=1):
+        cell = format(statistics.median(result[key] for result in rounds) * scale, spec)
+        if baseline and baseline is not rounds and all(old[key] for old in baseline):
+            cell += f" ({statistics.median(new[key] / old[key] for new, old in zip(rounds, baseline)):.2f}x)"
+        return cell
 
-def remembered(args, gateway):
-    """What is resident after 100,000 prompts of 10 kB, each new."""
-    before = gateway.resident_mb()
-    ask(args, gateway, "--words 1500 --tokens 1 --requests 100000 --seconds 3600")
-    print(f"| memory | {gateway.name} | {before:,.0f} MB before, {gateway.resident_mb():,.0f} MB after 100,000 prompts |", flush=True)
+    def latency(key):
+        return " / ".join(f"{statistics.median(result[key][index] for result in rounds):.2f}" for index in (0, 1))
+
+    throughput = [median("requests_s", ",.0f"), median("tokens_s", ",.0f")]
+    cpu = [median("cpu_ms", ".3f"), median("cpu_ms", ".2f", 1e3 / STREAM_TOKENS) if case == "stream" else "-"]
+    print_row(case, name, *throughput, latency("first_ms"), latency("whole_ms"), *cpu)
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--gateways", default="starling,smg,sglang")
+    parser = serving_parser(__doc__)
+    parser.add_argument("--gateways", default="starling")
+    parser.add_argument("--baseline", help="a second Starling binary; results include ratios to it")
     parser.add_argument("--cases", default=",".join(CASES))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=4)
-    parser.add_argument("--step-ms", type=int, default=0)
-    parser.add_argument("--memory", action="store_true")
-    parser.add_argument("--peers", type=pathlib.Path, default=HERE / ".venv")
-    parser.add_argument("--model", default=MODEL)
-    parser.add_argument("--binary", default=str(HERE / "target/release/starling"))
-    parser.add_argument("--load", default=str(HERE / "target/release/http-load"))
+    parser.add_argument("--step-ms", type=int, default=0, help="duration of an engine step")
+    parser.add_argument("--memory", action="store_true", help="also measure RSS after 100,000 unique 10 kB prompts")
+    parser.add_argument("--peers", type=Path, default=ROOT / ".venv", metavar="DIR")
+    parser.add_argument("--load", default=RELEASE / "http-load", help="load generator binary")
     args = parser.parse_args()
-    servers = [f"127.0.0.1:{free_port()}" for _ in range(WORKERS)]
-    with core(1):
-        behind = [subprocess.Popen([args.load, "answer", server, "--step-ms", str(args.step_ms)]) for server in servers]
-    gateways = []
-    with tempfile.TemporaryDirectory() as folder:
-        try:
-            for name in args.gateways.split(","):
-                gateways.append(start(name, args, pathlib.Path(folder), servers))
-            print("| case | gateway | requests/s | tokens/s | first byte ms p50 / p99 | whole ms p50 / p99 | CPU ms a request | CPU µs a token |")
-            print("|---|---|---|---|---|---|---|---|")
-            for case in filter(None, args.cases.split(",")):
-                turns = [[measure(args, gateway, case) for gateway in gateways] for _ in range(args.rounds)]
-                for gateway, own in zip(gateways, zip(*turns)):
-                    show(gateway.name, case, own)
-            for gateway in gateways if args.memory else []:
-                remembered(args, gateway)
-        finally:
+    with contextlib.ExitStack() as cleanup:
+        gateways = [start_gateway(name, args, cleanup) for name in args.gateways.split(",")]
+        if args.baseline:
+            gateways.append(start_starling("baseline", args.baseline, args, cleanup))
+        latencies = ["first byte ms p50 / p99", "total ms p50 / p99"]
+        print_header("case", "gateway", "requests/s", "tokens/s", *latencies, "CPU ms/request", "CPU µs/token")
+        for case in filter(None, args.cases.split(",")):
+            results = {gateway.name: [] for gateway in gateways}
+            for _ in range(args.rounds):
+                for gateway in gateways:
+                    results[gateway.name].append(measure(args, gateway, case))
+            for name, rounds in results.items():
+                report(name, case, rounds, results.get("baseline"))
+        if args.memory:
+            print_header("gateway", "RSS MB before", "RSS MB after 100,000 prompts")
             for gateway in gateways:
-                gateway.end()
-            for server in behind:
-                server.kill()
+                before = gateway.rss_mb()
+                send_load(args, gateway, "--words 1500 --tokens 1 --requests 100000 --seconds 3600")
+                print_row(gateway.name, f"{before:,.0f}", f"{gateway.rss_mb():,.0f}")
 
 
 if __name__ == "__main__":

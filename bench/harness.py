@@ -1,170 +1,314 @@
-"""Real nodes for the measurements beside this file: started, asked, counted, ended. Nothing but the standard library."""
+"""Benchmark harness: starts local clusters, streams completions and reads metrics. Standard library only."""
 
+import argparse
+import contextlib
 import http.client
 import json
-import pathlib
+import math
+import os
 import random
 import re
-import shutil
-import signal
+import socket
 import subprocess
 import tempfile
+import threading
 import time
 import urllib.request
+from pathlib import Path
 
-WORDS = ("river stone cloud amber field north quiet light copper valley summer branch harbour silver meadow night wind "
-         "garden bridge coast forest island morning path shadow spring").split()
-ANY = "127.0.0.1:0"
+ROOT = Path(__file__).resolve().parent.parent
+TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
+RELEASE = TARGET / "release"
+PEERS_TARGET = TARGET / "peers"
+DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+ANY_PORT = "127.0.0.1:0"
 
+# Prefixes of the Prometheus series that several benchmarks read.
+MIGRATIONS = 'starling_gateway_moved_total{outcome="moved"}'
+PEER_PULLS = 'starling_worker_sourced_total{kind="pull",outcome="complete"}'
+REMOTE_PREFILLS = 'starling_worker_sourced_total{kind="split",outcome="complete"}'
+RECOMPUTED_TOKENS = "starling_worker_tokens_recomputed_total"
+RUNNING_SEQUENCES = "starling_worker_sequences_running"
 
-def prompt(tokens, seed):
-    """About `tokens` tokens: a common word with its space is one."""
-    chance = random.Random(seed)
-    return " ".join(chance.choice(WORDS) for _ in range(tokens))
-
-
-def start(command, folder):
-    """A process and what it wrote of itself, once it is ready."""
-    node = subprocess.Popen(command, stdout=subprocess.DEVNULL)
-    for _ in range(600):
-        try:
-            facts = json.loads((folder / "node.json").read_text())
-            if facts.get("http") and facts.get("pid") == node.pid:
-                return node, facts
-        except (OSError, ValueError):
-            pass
-        if node.poll() is not None:
-            raise SystemExit(f"the node ended with {node.returncode}")
-        time.sleep(0.1)
-    raise SystemExit("the node is not ready")
+SINGLE_TOKEN_WORDS = (
+    "river stone cloud amber field north quiet light copper valley summer branch harbour silver meadow night wind "
+    "garden bridge coast forest island morning path shadow spring"
+).split()
 
 
-def stop(node):
-    """Ends a process in order."""
-    node.send_signal(signal.SIGTERM)
-    node.wait(timeout=60)
+def argument_parser(description):
+    return argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
 
 
-def metric(nodes, pattern):
-    """The sum of all series of these nodes whose line begins like the pattern."""
-    total = 0.0
-    for _, facts in nodes:
-        text = urllib.request.urlopen(f"http://{facts['http']}/metrics", timeout=10).read().decode()
-        total += sum(float(line.split()[-1]) for line in text.splitlines() if re.match(pattern, line))
-    return total
+def serving_parser(description):
+    parser = argument_parser(description)
+    parser.add_argument("--binary", default=RELEASE / "starling")
+    parser.add_argument("--model", default=DEFAULT_MODEL)
+    return parser
 
 
-def settled(nodes, pattern, wanted):
-    """Waits until a sum is what it should be."""
-    for _ in range(300):
-        if metric(nodes, pattern) == wanted:
-            return
-        time.sleep(0.05)
-    raise SystemExit(f"never: {pattern} {wanted}")
+def random_prompt(num_tokens, seed):
+    rng = random.Random(seed)
+    return " ".join(rng.choice(SINGLE_TOKEN_WORDS) for _ in range(num_tokens))
 
 
-class Cluster:
-    """Some nodes in a folder of their own; each is (process, what it wrote of itself). The first one is asked."""
+def percentile(values, fraction):
+    """Returns the nearest-rank percentile, or infinity if there are no values."""
+    values = sorted(values)
+    return values[math.ceil(fraction * len(values)) - 1] if values else math.inf
 
-    def __init__(self, binary, prefix):
-        self.binary, self.home, self.nodes, self.first, self.key = binary, pathlib.Path(tempfile.mkdtemp(prefix=f"{prefix}-")), [], None, None
 
-    def add(self, name, *options, alone=False):
-        """Starts a node: the first one, or one that is `alone`, begins a cluster; others join the first one's."""
-        if alone or not self.nodes:
-            command = [self.binary, "up", "--bind", ANY]
-            self.first = self.first or name
-        else:
-            # The addresses of a node are those of its mesh and of its gateway.
-            facts = json.dumps({key: value for key, value in self.nodes[0][1].items() if key != "http"})
-            seed = re.search(r"127\.0\.0\.1:\d+", facts).group()
-            command = [self.binary, "join", seed, "--key-file", str(self.home / self.first / "cluster.key")]
-        command += ["--name", name, "--http", ANY, "--data-dir", str(self.home / name), "--log-level", "warn", *options]
-        self.nodes.append(start(command, self.home / name))
-        return self.nodes[-1]
+def count_equal(actual, expected):
+    return sum(left == right for left, right in zip(actual, expected))
 
-    @property
-    def http(self):
-        return self.nodes[0][1]["http"]
 
-    def verb(self, *words):
-        """Runs a verb at the first node; what it printed."""
-        done = subprocess.run([self.binary, *words, "--data-dir", str(self.home / self.first)], capture_output=True, text=True)
-        if done.returncode:
-            raise SystemExit(f"{' '.join(words)}: {done.stdout}{done.stderr}")
-        return done.stdout
+def print_machine():
+    cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    print(f"machine: {cpu[1] if cpu else 'unknown CPU'}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
 
-    def ready(self, workers):
-        """Waits until requests may go to so many workers, and asks for their model."""
-        for _ in range(600):
-            if len(re.findall(r"worker.*alive +yes", self.verb("instances"))) >= workers:
-                break
-            time.sleep(0.1)
-        else:
-            raise SystemExit("the workers are not ready")
-        headers = {"authorization": f"Bearer {self.key}"} if self.key else {}
-        asked = urllib.request.Request(f"http://{self.http}/v1/models", headers=headers)
-        self.model = json.loads(urllib.request.urlopen(asked, timeout=30).read())["data"][0]["id"]
-        return self
 
-    def stream(self, text, tokens, **more):
-        return Stream(self.http, self.model, text, tokens, key=self.key, **more)
+def print_row(*cells):
+    print("| " + " | ".join(map(str, cells)) + " |", flush=True)
 
-    def count(self, pattern):
-        return metric(self.nodes, pattern)
 
-    def end(self):
-        for node, _ in self.nodes:
-            node.kill()
-            node.wait()
-        shutil.rmtree(self.home, ignore_errors=True)
+def print_header(*columns):
+    print()
+    print_row(*columns)
+    print("|---" * len(columns) + "|")
+
+
+def run(*command, **options):
+    """Runs a command and returns its standard output."""
+    return subprocess.check_output(list(map(str, command)), text=True, **options)
+
+
+def json_lines(text):
+    return [json.loads(line) for line in text.splitlines() if line.startswith("{")]
+
+
+def run_json(*command, **options):
+    """Runs a command and returns the last JSON line of its output."""
+    return json_lines(run(*command, **options))[-1]
+
+
+def terminate(process, timeout=60):
+    """Sends SIGTERM, then SIGKILL after the timeout."""
+    process.terminate()
+    try:
+        process.wait(timeout)
+    except subprocess.TimeoutExpired:
+        process.kill()
+        process.wait()
+
+
+def free_port():
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+def wait_for(description, condition, timeout=60, interval=0.02):
+    """Polls until the condition holds, ignoring I/O errors, and returns the elapsed seconds."""
+    start = time.perf_counter()
+    while time.perf_counter() - start < timeout:
+        with contextlib.suppress(OSError, json.JSONDecodeError, http.client.HTTPException):
+            if condition():
+                return time.perf_counter() - start
+        time.sleep(interval)
+    raise SystemExit(f"timed out after {timeout} s waiting for {description}")
+
+
+def get(url, headers=None):
+    with urllib.request.urlopen(urllib.request.Request(url, headers=headers or {}), timeout=30) as response:
+        return response.read().decode()
+
+
+def post(url, body, headers=None):
+    headers = {"content-type": "application/json", **(headers or {})}
+    return urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers), timeout=600)
+
+
+def sse_events(response):
+    return (json.loads(line[6:]) for line in response if line.startswith(b"data: {"))
+
+
+def scrape(url, prefix):
+    """Returns the value of each Prometheus series that starts with the prefix (or one of a tuple of prefixes)."""
+    samples = (line.rsplit(" ", 1) for line in get(f"{url}/metrics").splitlines() if line.startswith(prefix))
+    return {series: float(value) for series, value in samples}
 
 
 class Stream:
-    """One streamed completion; `first` is the time to its first text, ms, `usage` what its end said of tokens."""
+    """A streamed greedy completion. `prompt` is a text, or a list of chat messages."""
 
-    def __init__(self, address, model, text, tokens, salt=None, worker=None, key=None):
-        body = {"model": model, "prompt": text, "max_tokens": tokens, "temperature": 0, "stream": True, "ignore_eos": True,
-                "stream_options": {"include_usage": True}}
-        if salt:
-            body["cache_salt"] = salt
-        self.connection = http.client.HTTPConnection(address, timeout=300)
-        self.text, self.first, self.usage, self.begun = "", None, {}, time.perf_counter()
-        headers = {"content-type": "application/json"} | ({"x-starling-worker": worker} if worker else {})
-        headers |= {"authorization": f"Bearer {key}"} if key else {}
-        self.connection.request("POST", "/v1/completions", json.dumps(body), headers)
-        self.response = self.connection.getresponse()
-        if self.response.status != 200:
-            raise SystemExit(f"{self.response.status}: {self.response.read()[:300]}")
+    def __init__(self, url, model, prompt, max_tokens, headers=None, **fields):
+        chat = isinstance(prompt, list)
+        body = {
+            "model": model,
+            "messages" if chat else "prompt": prompt,
+            "max_tokens": max_tokens,
+            "temperature": 0,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+            **fields,
+        }
+        self.text = ""
+        self.usage = {}
+        self.error = None
+        self.chunk_times = []
+        self.reader = threading.Thread(target=self.read, args=(lambda: self._cancelled,), daemon=True)
+        self._cancelled = False
+        self._start = time.perf_counter()
+        self._response = post(url + ("/v1/chat/completions" if chat else "/v1/completions"), body, headers)
 
-    def read(self, until_first=False):
-        for line in self.response:
-            if not line.startswith(b"data: {"):
-                continue
-            event = json.loads(line[6:])
+    @property
+    def ttft_ms(self):
+        return (self.chunk_times[0] - self._start) * 1e3
+
+    @property
+    def cached_tokens(self):
+        return self.usage["prompt_tokens_details"]["cached_tokens"]
+
+    def intervals(self):
+        """Returns the arrival times of each pair of consecutive chunks."""
+        return list(zip(self.chunk_times, self.chunk_times[1:]))
+
+    def read(self, until=lambda: False):
+        for event in sse_events(self._response):
             self.usage = event.get("usage") or self.usage
+            self.error = event.get("error") or self.error
             for choice in event.get("choices", []):
-                if choice.get("text"):
-                    self.first = self.first or (time.perf_counter() - self.begun) * 1e3
-                    self.text += choice["text"]
-            if until_first and self.first:
+                if text := choice.get("text") or choice.get("delta", {}).get("content"):
+                    self.chunk_times.append(time.perf_counter())
+                    self.text += text
+            if until():
                 break
         return self
 
-    def follow(self):
-        """Reads on, or until it is left, and notes when each piece came."""
-        self.times = []
-        try:
-            for line in self.response:
-                if line.startswith(b"data: {"):
-                    now = time.perf_counter()
-                    for choice in json.loads(line[6:]).get("choices", []):
-                        if choice.get("text"):
-                            self.times.append(now)
-                            self.text += choice["text"]
-        except (OSError, ValueError, AttributeError, http.client.HTTPException):
-            pass  # It was left.
+    def read_first_token(self):
+        return self.read(until=lambda: self.text)
 
-    def leave(self):
-        self.connection.sock.close() if self.connection.sock else None
-        self.response.close()
+    def read_in_background(self):
+        self.reader.start()
+        return self
+
+    def join(self):
+        if self.reader.is_alive():
+            self.reader.join()
+        return self
+
+    def cancel(self):
+        self._cancelled = True
+        self.join()
+        self._response.close()
+
+
+class Node:
+    """A Starling process."""
+
+    def __init__(self, command, data_dir):
+        self.binary = command[0]
+        self.data_dir = data_dir
+        self.process = subprocess.Popen([*map(str, command), "--data-dir", data_dir], stdout=subprocess.DEVNULL)
+
+    def poll_started(self):
+        """Reads the node's addresses and returns whether this process, not a predecessor, wrote them."""
+        if self.process.poll() is not None:
+            raise SystemExit(f"node {self.data_dir.name} exited with {self.process.returncode}")
+        summary = json.loads((self.data_dir / "node.json").read_text())
+        self.address = summary["address"]
+        self.http = summary["http"]
+        self.url = f"http://{self.http}"
+        return self.http and summary["pid"] == self.process.pid
+
+    def cli(self, *arguments):
+        return run(self.binary, *arguments, "--data-dir", self.data_dir)
+
+    def metric(self, prefix):
+        return sum(scrape(self.url, prefix).values())
+
+    def memory_bytes(self, field="VmRSS"):
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(re.search(rf"{field}:\s*(\d+)", status)[1]) * 1024
+
+
+class Cluster:
+    """Context manager for nodes in a temporary directory. The first node is the seed and receives all requests."""
+
+    def __init__(self, binary, *worker_flags):
+        self.binary = binary
+        self.worker_flags = worker_flags
+        self.nodes = {}
+        self.headers = {}
+        self.model = None
+        self._temporary = tempfile.TemporaryDirectory(prefix="starling-bench-")
+        self.directory = Path(self._temporary.name)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for name in list(self.nodes):
+            self.kill(name)
+        self._temporary.cleanup()
+
+    @property
+    def gateway(self):
+        return next(iter(self.nodes.values()))
+
+    def add_node(self, name, *flags):
+        if self.nodes:
+            command = [self.binary, "join", self.gateway.address, "--key-file", self.gateway.data_dir / "cluster.key"]
+        else:
+            command = [self.binary, "up", "--bind", ANY_PORT]
+        command += ["--name", name, "--http", ANY_PORT, "--log-level", "warn", *flags]
+        node = Node(command, self.directory / name)
+        self.nodes[name] = node
+        wait_for(f"node {name} to start", node.poll_started)
+        return node
+
+    def add_gateway(self, *flags):
+        return self.add_node("gateway", "--role", "router,gateway", *flags)
+
+    def add_worker(self, name, *flags):
+        """Adds a node with one worker. If it is the first node, it also runs the gateway and router."""
+        role = ["--role", "worker"] if self.nodes else []
+        return self.add_node(name, *role, "--workers", 1, *self.worker_flags, *flags)
+
+    def use_api_keys(self, *entries):
+        """Writes an API key file and returns the flags that load it. Requests use the first key."""
+        path = self.directory / "api-keys"
+        path.touch(0o600)
+        path.write_text("".join(f"{entry}\n" for entry in entries))
+        self.headers = {"authorization": f"Bearer {entries[0].split()[0]}"}
+        return ["--api-keys-file", path]
+
+    def wait_ready(self, num_workers, name="worker"):
+        """Waits until `num_workers` instances that match `name` are routable."""
+        pattern = re.compile(rf"{name}.*alive +yes")
+        wait_for("workers", lambda: len(pattern.findall(self.gateway.cli("instances"))) >= num_workers, interval=0.1)
+        self.model = json.loads(get(f"{self.gateway.url}/v1/models", self.headers))["data"][0]["id"]
+
+    def set_role(self, name, role):
+        self.gateway.cli("role", f"{name}/0", role)
+
+    def stream(self, prompt, max_tokens, worker=None, ignore_eos=True, **fields):
+        headers = self.headers | ({"x-starling-worker": f"{worker}/0"} if worker else {})
+        return Stream(self.gateway.url, self.model, prompt, max_tokens, headers, ignore_eos=ignore_eos, **fields)
+
+    def complete(self, prompt, max_tokens, **options):
+        return self.stream(prompt, max_tokens, **options).read()
+
+    def metric(self, prefix):
+        return sum(node.metric(prefix) for node in self.nodes.values())
+
+    def wait_for_zero(self, prefix):
+        wait_for(f"{prefix} to reach zero", lambda: self.metric(prefix) == 0, timeout=30)
+
+    def stop(self, name):
+        terminate(self.nodes.pop(name).process)
+
+    def kill(self, name):
+        process = self.nodes.pop(name).process
+        process.kill()
+        process.wait()

@@ -1,16 +1,16 @@
 # Starling on Kubernetes: every pod is a node, the headless service is the seed, one secret is the cluster key.
 #   starling keys new cluster.key
 #   kubectl create secret generic starling-key --from-file=cluster.key
-# After a roll of the key put a pod's /data/cluster.key into the secret: pods that are new start with it.
 #   kubectl apply -f kubernetes.yaml
-# Set `image` to an image with the program as /usr/local/bin/starling and the model as /models/model.gguf.
+# Set `image` to an image that contains /usr/local/bin/starling and /models/model.gguf.
+# After a key rotation, copy a pod's /data/cluster.key into the secret so that new pods start with the current key.
 apiVersion: v1
 kind: Service
 metadata:
   name: starling-nodes
 spec:
   clusterIP: None
-  # A node must find the others before it is ready itself.
+  # Nodes must discover each other before they become ready.
   publishNotReadyAddresses: true
   selector: {app: starling}
   ports:
@@ -43,13 +43,13 @@ spec:
       # Longer than drain-secs, so that requests in flight can finish.
       terminationGracePeriodSeconds: 60
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
-      # A variable STARLING_SERVICE_HOST of the service above is no setting; switching them off keeps it quiet anyway.
+      # Keeps injected variables such as STARLING_SERVICE_HOST apart from the STARLING_* settings.
       enableServiceLinks: false
       initContainers:
-        # The program refuses a key that anyone but its user can read; a mounted secret belongs to root.
+        # Starling requires a key file with mode 600, but a mounted secret is owned by root.
         - name: key
           image: starling:0.1.0
-          # Once: `starling keys add|use|remove` changes the copy, and a restarted pod must not go back to the first key.
+          # Copy only once: key rotation updates the copy, and a restart must not revert it.
           command: [sh, -c, "test -e /data/cluster.key || install -m 600 /secret/cluster.key /data/cluster.key"]
           volumeMounts:
             - {name: secret, mountPath: /secret, readOnly: true}

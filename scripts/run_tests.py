@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Usage: run_tests.py BINARY [NEXTEST ARGUMENTS...]
 
-Sets up test prerequisites, then runs nextest and the OpenAI SDK test. A test fails if its prerequisite is missing, so this
-script filters such tests out and reports them as skipped. With CI set, a skip that is not listed here is a failure.
+Sets up test prerequisites, then runs nextest and the OpenAI SDK test. A test fails if its prerequisite is missing,
+so this script filters such tests out and reports them as skipped. With CI set, an unlisted skip is a failure.
 """
+
 import ctypes
 import json
 import os
@@ -88,7 +89,9 @@ def prerequisites(binary):
         | test(greedy_answers_are_equal) | test(mesh_d_) | test(hung_external_server)
         | test(engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation)
         | test(/^rollout::(disk_tier|rolling_update|worker_with_another_template|external_engine)/))"""
-    ucx_tests = "package(starling-kv-transport) & test(/^tests::ucx/) | binary(loopback) & !test(a_library_that_is_not_there)"
+    ucx_tests = (
+        "package(starling-kv-transport) & test(/^tests::ucx/) | binary(loopback) & !test(a_library_that_is_not_there)"
+    )
     namespace_tests = "binary(system) & (test(/::.*mesh_/) | test(killed_stopped_and_cut_off))"
     return [
         Prerequisite("UCX", probe_ucx, ucx_tests, "ucx"),

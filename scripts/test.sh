@@ -1,7 +1,6 @@
 #!/bin/sh
-# All tests: unit and property tests, whole-system tests with real processes, doc tests, the openai SDK.
-# The processes run the release binary when `make up` built one that is newer than every source, else the one that
-# cargo builds beside the tests; no second build is made for them. The same binary brings the model.
+# Runs the unit, property, system, documentation and OpenAI SDK tests.
+# System tests use the release binary if it is newer than every source file, and the debug binary otherwise.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -10,15 +9,15 @@ stage() { printf '\n== %s\n' "$*" >&2; }
 scripts/need.sh cargo cc python3 kill nextest
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 binary=$target/debug/starling
-newer() {
+newer_source() {
     find Cargo.toml Cargo.lock src cluster kv actors gateway -type f \( -name '*.rs' -o -name '*.toml' -o -name '*.lock' \) \
         -newer "$target/release/starling" | head -n 1
 }
-if [ -x "$target/release/starling" ] && [ -z "$(newer)" ]; then
+if [ -x "$target/release/starling" ] && [ -z "$(newer_source)" ]; then
     binary=$target/release/starling
     STARLING_TEST_BINARY=$binary
     export STARLING_TEST_BINARY
-    echo "system tests start $binary" >&2
+    echo "system tests use $binary" >&2
 fi
 
 stage "build"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# From a fresh clone to a running node: prerequisites, release build, `starling up`, which brings the model. Arguments go to it.
+# Checks prerequisites, builds in release mode and runs `starling up` with the given arguments.
 set -eu
 cd "$(dirname "$0")/.."
 

@@ -1,17 +1,17 @@
 #!/bin/sh
-# Makes the Python environment of the client tests once: .venv with the openai SDK. Prints its python.
+# Creates .venv with the OpenAI SDK if needed, and prints the path of its interpreter.
 set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd)
-want="openai==3.57.0"
-mark=$root/.venv/ready
+requirement="openai==3.57.0"
+stamp=$root/.venv/ready
 
-if [ ! -f "$mark" ] || [ "$(cat "$mark")" != "$want" ]; then
+if [ ! -f "$stamp" ] || [ "$(cat "$stamp")" != "$requirement" ]; then
     "$root/scripts/need.sh" python3 venv
     rm -rf "$root/.venv"
-    echo "making .venv with $want" >&2
+    echo "creating .venv with $requirement" >&2
     python3 -m venv "$root/.venv" >&2
-    "$root/.venv/bin/python" -m pip install --quiet --disable-pip-version-check "$want" >&2
-    echo "$want" >"$mark"
+    "$root/.venv/bin/python" -m pip install --quiet --disable-pip-version-check "$requirement" >&2
+    echo "$requirement" >"$stamp"
 fi
 echo "$root/.venv/bin/python"

@@ -1,54 +1,35 @@
-"""The embedded engine against llama.cpp on the same file, in turns, so that a busy machine hurts both alike.
+"""Compares the CPU engine with llama.cpp on one GGUF file, in interleaved rounds. Needs `pip install xllamacpp`."""
 
-    cargo build --release -p starling-bench && python bench/compare_engine.py --model FILE
-        [--threads 2] [--rounds 5] [--activations int16] [--only prefill_512,decode_b1,decode_b8]
-
-Each round runs both programs once; the medians of the rounds and their ratios are printed. Needs `pip install xllamacpp`.
-"""
-
-import argparse
 import json
-import os
 import statistics
-import subprocess
 import sys
 
-HERE = os.path.dirname(os.path.abspath(__file__))
-ENGINE = os.path.join(HERE, "..", "target", "release", "engine")
-NAMES = ["prefill_128", "prefill_512", "prefill_2000", "decode_b1", "decode_b4", "decode_b8", "decode_b16"]
-
-
-def ours(args):
-    line = [ENGINE, "--json", "--runs", "1", "--model", args.model, "--threads", str(args.threads)]
-    line += ["--activations", args.activations, "--only", args.only]
-    report = json.loads(subprocess.run(line, check=True, capture_output=True).stdout)
-    return report["setting"], {figure["name"]: figure["value"] for figure in report["figures"]}
-
-
-def theirs(args):
-    line = [sys.executable, os.path.join(HERE, "llama_cpp.py"), "speed", "--model", args.model, "--repeat", "1"]
-    line += ["--threads", str(args.threads), "--only", args.only]
-    done = subprocess.run(line, check=True, capture_output=True)
-    return json.loads(done.stdout.splitlines()[-1])
+from harness import RELEASE, argument_parser, print_header, print_row, run, run_json
+from peers import llama_cpp
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("--model", required=True)
     parser.add_argument("--threads", type=int, default=2)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--activations", choices=["int8", "int16"], default="int16")
-    parser.add_argument("--only", default=",".join(NAMES))
+    parser.add_argument("--only", default=llama_cpp.CASES)
     args = parser.parse_args()
-    rounds = []
+    flags = ["--model", args.model, "--threads", args.threads, "--only", args.only]
+    starling_runs = []
+    peer_runs = []
     for _ in range(args.rounds):
-        setting, left = ours(args)
-        rounds.append((left, theirs(args)))
-    print(json.dumps(setting | {"activations": args.activations}))
-    print(f"{'':<14}{'starling':>10}{'llama.cpp':>11}{'ratio':>7}   median of {args.rounds}, tokens/s")
-    for name in args.only.split(","):
-        left, right = (statistics.median(pair[i][name] for pair in rounds) for i in (0, 1))
-        print(f"{name:<14}{left:>10.1f}{right:>11.1f}{left / right:>7.2f}")
+        output = run(RELEASE / "microbench", "engine", "--json", "--runs", 1, "--activations", args.activations, *flags)
+        report = json.loads(output)
+        starling_runs.append({result["name"]: result["value"] for result in report["figures"]})
+        peer_runs.append(run_json(sys.executable, "-m", "peers.llama_cpp", "speed", "--repeat", 1, *flags))
+    print(json.dumps(report["setting"] | {"activations": args.activations}))
+    print_header(f"tokens/s, median of {args.rounds}", "Starling", "llama.cpp", "ratio")
+    for case in args.only.split(","):
+        starling = statistics.median(result[case] for result in starling_runs)
+        peer = statistics.median(result[case] for result in peer_runs)
+        print_row(case, f"{starling:.1f}", f"{peer:.1f}", f"{starling / peer:.2f}")
 
 
 if __name__ == "__main__":

@@ -1,105 +1,91 @@
-"""Our prefix index beside dynamo-kv-router 1.6.1's, on the same recorded operations: one table with ratios.
+"""Compares the prefix index with that of dynamo-kv-router 1.6.1 on the same recorded operations.
 
-Builds nothing. Before: `cargo build --release -p starling-bench --bin index` and, in bench/peers/dynamo-index,
-`cargo build --release`. Then:
-
-    python3 bench/compare_index.py --ours target/release/index --theirs bench/peers/dynamo-index/target/release/dynamo-index \
-        --trace conversation_trace.jsonl
-
-Pairs are interleaved, each run is a process of its own, figures are medians, ratios are medians of the ratios of pairs.
-CPU time per block operation stands beside each rate: on a machine that others use, it says more.
+Runs are interleaved, each in a fresh process. Values are medians, and ratios are medians of the per-pair ratios.
+On a busy machine, CPU time per block is more reliable than throughput.
 """
 
-import argparse
-import json
-import os
+import itertools
 import statistics
-import subprocess
 import tempfile
+from pathlib import Path
 
-# Workers, blocks of each one's cache (16 tokens each), threads that write.
-LOADS = [(16, 16_384, 1), (16, 16_384, 2), (128, 16_384, 1), (128, 16_384, 2)]
+from harness import PEERS_TARGET, RELEASE, argument_parser, print_header, print_machine, print_row, run_json
 
-
-def run(program, *words):
-    answer = subprocess.run([program, *map(str, words)], check=True, capture_output=True, text=True).stdout
-    return json.loads(answer.strip().splitlines()[-1])
+# Number of workers -> capacity of each worker's LRU cache, in blocks of 16 tokens.
+CACHE_BLOCKS = {16: 16_384, 128: 16_384, 64: 32_768}
 
 
-def pairs(options, *words):
-    """Interleaved runs of both: a list of (ours, theirs)."""
-    return [(run(options.ours, *words), run(options.theirs, *words)) for _ in range(options.pairs)]
+def run_pair(args, *arguments):
+    return run_json(args.starling, *arguments), run_json(args.dynamo, *arguments)
 
 
-def row(name, found, key, unit, scale=1.0, higher=True):
-    """One line of the table: medians and the median ratio, above 1 when ours is better."""
-    ours, theirs = ([pair[side][key] / scale for pair in found] for side in (0, 1))
-    ratio = statistics.median(o / t if higher else t / o for o, t in zip(ours, theirs))
-    print(f"| {name} | {statistics.median(ours):.3g} {unit} | {statistics.median(theirs):.3g} {unit} | {ratio:.2f} × |", flush=True)
-    return statistics.median(theirs)
+def run_pairs(args, *arguments):
+    return [run_pair(args, *arguments) for _ in range(args.pairs)]
 
 
-def rates(options, log):
-    """Block operations and events alone, as fast as they go."""
-    for workers, lru, threads in LOADS:
-        name = f"{workers} workers, {threads} writing"
-        found = pairs(options, "closed", log(workers, lru), "--threads", threads)
-        row(f"{name}: block-ops, closed loop", found, "rate", "M/s", 1e6)
-        row(f"{name}: CPU per block-op", found, "cpu_ns_per_block", "ns", higher=False)
-        found = pairs(options, "apply", log(workers, lru), "--threads", threads)
-        row(f"{name}: events alone", found, "rate", "M blocks/s", 1e6)
-        row(f"{name}: CPU per block of an event", found, "cpu_ns_per_block", "ns", higher=False)
+def report(name, pairs, key, unit, scale=1.0):
+    """Prints both medians and a ratio that exceeds 1 when Starling is better."""
+    medians = [f"{statistics.median(result[key] for result in side) / scale:.3g} {unit}" for side in zip(*pairs)]
+    exponent = 1 if unit.endswith("/s") else -1
+    ratio = statistics.median((starling[key] / dynamo[key]) ** exponent for starling, dynamo in pairs)
+    print_row(name, *medians, f"{ratio:.2f}x")
 
 
-def lookups(options, log):
-    """Look-ups at half of their ceiling, in the order of the trace, and at rest."""
-    for workers, lru in [(16, 16_384), (128, 16_384), (64, 32_768)]:
-        closed = [run(options.theirs, "closed", log(workers, lru))["rate"] for _ in range(options.pairs)]
-        found = pairs(options, "paced", log(workers, lru), "--rate", statistics.median(closed) / 2)
-        for share in ("p50", "p99", "p999"):
-            row(f"{workers} workers, half of their ceiling: lookup {share}", found, f"{share}_us", "µs", higher=False)
-        found = pairs(options, "order", log(workers, lru))
-        for share in ("p50", "p99"):
-            row(f"{workers} workers, in order: lookup {share}", found, f"{share}_us", "µs", higher=False)
-        found = pairs(options, "rest", log(workers, lru))
-        row(f"{workers} workers, at rest: lookups", found, "lookups_per_s", "k/s", 1e3)
+def measure_throughput(args, log_for):
+    for workers, threads in itertools.product((16, 128), (1, 2)):
+        for mode, label in (("closed", "events and lookups"), ("apply", "events only")):
+            name = f"{workers} workers, {threads} writers, {label}"
+            pairs = run_pairs(args, mode, log_for(workers), "--threads", threads)
+            report(f"{name}: throughput", pairs, "rate", "M blocks/s", 1e6)
+            report(f"{name}: CPU per block", pairs, "cpu_ns_per_block", "ns")
 
 
-def memory(options, log):
-    """Heap for each live block, and whether the scores are right."""
-    for workers, lru in [(16, 16_384), (128, 16_384)]:
-        found = [(run(options.ours, "memory", log(workers, lru)), run(options.theirs, "memory", log(workers, lru)))]
-        row(f"{workers} workers: heap per live block before the first eviction", found, "before", "B", higher=False)
-        row(f"{workers} workers: heap per live block after the trace", found, "after", "B", higher=False)
-        for side, program in (("ours", options.ours), ("theirs", options.theirs)):
-            asked = run(program, "check", log(workers, lru))
-            print(f"{workers} workers, scores unlike the oracle's, {side}: {asked['wrong']} of {asked['asked']}")
+def measure_lookups(args, log_for):
+    for workers in CACHE_BLOCKS:
+        log = log_for(workers)
+        peak_rate = statistics.median(run_json(args.dynamo, "closed", log)["rate"] for _ in range(args.pairs))
+        pairs = run_pairs(args, "paced", log, "--rate", peak_rate / 2)
+        for quantile in ("p50", "p99", "p999"):
+            report(f"{workers} workers, half of Dynamo's peak rate: lookup {quantile}", pairs, f"{quantile}_us", "µs")
+        pairs = run_pairs(args, "order", log)
+        for quantile in ("p50", "p99"):
+            report(f"{workers} workers, trace order: lookup {quantile}", pairs, f"{quantile}_us", "µs")
+        report(f"{workers} workers, no writes: lookups", run_pairs(args, "rest", log), "lookups_per_s", "k/s", 1e3)
 
 
-PARTS = {"rates": rates, "lookups": lookups, "memory": memory}
+def measure_memory(args, log_for):
+    for workers in (16, 128):
+        pairs = [run_pair(args, "memory", log_for(workers))]
+        report(f"{workers} workers: heap per live block before the first eviction", pairs, "before", "B")
+        report(f"{workers} workers: heap per live block after the trace", pairs, "after", "B")
+        mismatches = [f"{result['wrong']} of {result['asked']}" for result in run_pair(args, "check", log_for(workers))]
+        print_row(f"{workers} workers: scores that differ from the oracle", *mismatches, "")
+
+
+PARTS = {"throughput": measure_throughput, "lookups": measure_lookups, "memory": measure_memory}
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--ours", required=True)
-    parser.add_argument("--theirs", required=True)
-    parser.add_argument("--trace", required=True)
+    parser = argument_parser(__doc__)
+    parser.add_argument("--starling", default=RELEASE / "prefix-index")
+    parser.add_argument("--dynamo", default=PEERS_TARGET / "release/dynamo-index")
+    parser.add_argument("--trace", required=True, help="request trace in Mooncake's JSONL format")
     parser.add_argument("--pairs", type=int, default=5)
-    parser.add_argument("--part", choices=PARTS, action="append", help="one part alone; several times for several")
-    options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
+    parser.add_argument("--part", choices=PARTS, action="append", help="run only this part; repeatable")
+    args = parser.parse_args()
+    with tempfile.TemporaryDirectory() as directory:
 
-        def log(workers, lru):
-            path = os.path.join(folder, f"{workers}-{lru}.log")
-            if not os.path.exists(path):
-                run(options.ours, "record", "--trace", options.trace, "--workers", workers, "--lru", lru, "--out", path)
+        def log_for(workers):
+            path = Path(directory, f"{workers}.log")
+            if not path.exists():
+                flags = ["--trace", args.trace, "--workers", workers, "--lru", CACHE_BLOCKS[workers], "--out", path]
+                run_json(args.starling, "record", *flags)
             return path
 
-        print(f"machine: {open('/proc/cpuinfo').read().split('model name')[1].splitlines()[0].strip(': ')}, "
-              f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, {options.pairs} pairs")
-        print("| | ours | theirs | better by |\n|---|---|---|---|")
-        for part in options.part or PARTS:
-            PARTS[part](options, log)
+        print_machine()
+        print_header("measurement", "Starling", "Dynamo", "improvement")
+        for part in args.part or PARTS:
+            PARTS[part](args, log_for)
 
 
 if __name__ == "__main__":

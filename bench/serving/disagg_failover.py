@@ -1,138 +1,87 @@
-#!/usr/bin/env python3
-"""Prefill and decode on different workers, with the real model and real processes.
+"""Checks disaggregated serving in one process, across two nodes, and while the prefill node is killed or stopped.
 
-    python3 bench/split.py [--binary target/release/starling] [--model MODEL] [--prompts 20]
-
-The same prompts go, greedily, to one node without roles, to a prefill and a decode worker in one process, and to two
-nodes; then the prefill node is killed (-9) or stopped at a moment of the prompt's computation. Prints TTFT (ms), how many
-texts are those of the first run, and the tickets still open at the end. Exits with 1 when a text differs, a prompt was not split, or a ticket is open.
+Prints the TTFT of each configuration. Exits with 1 if an output differs from that of an aggregated worker, a request
+is not disaggregated or a transfer lease leaks.
 """
-import argparse, json, os, re, signal, statistics, subprocess, sys, tempfile, threading, time, urllib.request
 
-HOME, HTTP, NODE = tempfile.mkdtemp(prefix="split-"), "127.0.0.1:8190", "127.0.0.1:7590"
-MOMENTS = [(0.15, signal.SIGKILL), (0.35, signal.SIGKILL), (0.55, signal.SIGKILL), (0.75, signal.SIGKILL), (0.3, signal.SIGSTOP), (0.6, signal.SIGSTOP)]
+import signal
+import statistics
+import sys
+import threading
 
+from harness import REMOTE_PREFILLS, Cluster, count_equal, print_machine, serving_parser
 
-def start(arguments):
-    log = open(os.path.join(HOME, "log"), "ab")
-    process = subprocess.Popen(arguments, stdout=subprocess.PIPE, stderr=log, text=True)
-    for line in process.stdout:
-        if line.startswith("ready"):
-            return process
-    sys.exit(f"{' '.join(arguments)} did not start; see {HOME}/log")
-
-
-def end(process):
-    process.kill()
-    process.wait()
+OPEN_LEASES = "starling_transfer_tickets_open"
+# Signals for the prefill node, with their delay in seconds from the start of the request.
+FAULTS = [(signal.SIGKILL, delay) for delay in (0.15, 0.35, 0.55, 0.75)] + [
+    (signal.SIGSTOP, delay) for delay in (0.3, 0.6)
+]
 
 
-def up(options, workers, role):
-    arguments = [options.binary, "up", "--name", "box", "--bind", NODE, "--http", HTTP, "--model", options.model]
-    return start(arguments + ["--workers", workers, "--worker-role", role, "--data-dir", f"{HOME}/box"])
+def complete(cluster, index):
+    """Sends a chat prompt of about 620 tokens."""
+    adjectives = enumerate(["red", "old", "shy", "odd", "big", "sad"] * 7, index * 7)
+    story = " ".join(f"The {word} fox number {number} sees the river and counts stones." for number, word in adjectives)
+    message = {"role": "user", "content": f"Story number {index}. {story} What does the fox do?"}
+    return cluster.complete([message], 24, ignore_eos=False)
 
 
-def join(options, name, port, role):
-    arguments = [options.binary, "join", NODE, "--name", name, "--bind", f"127.0.0.1:{port}", "--role", "worker", "--model", options.model]
-    process = start(arguments + ["--workers", "1", "--worker-role", role, "--data-dir", f"{HOME}/{name}", "--key-file", f"{HOME}/box/cluster.key"])
-    until(lambda: listed(options, name), f"{name} is routable")
-    return process
+def measure(cluster, name, num_prompts):
+    streams = [complete(cluster, index) for index in range(num_prompts)]
+    print(f"{name}: TTFT p50 {statistics.median(stream.ttft_ms for stream in streams):.0f} ms", flush=True)
+    return [stream.text for stream in streams]
 
 
-def listed(options, name):
-    rows = subprocess.run([options.binary, "instances", "--node", NODE, "--key-file", f"{HOME}/box/cluster.key"], capture_output=True, text=True).stdout
-    return any(re.search(rf"\b{name}\b.*alive +yes", row) for row in rows.splitlines())
+def check_disaggregated(cluster, name, expected):
+    identical = count_equal(measure(cluster, name, len(expected)), expected)
+    disaggregated = cluster.metric(REMOTE_PREFILLS)
+    print(f"  {identical} of {len(expected)} outputs identical, {disaggregated:.0f} disaggregated")
+    cluster.wait_for_zero(OPEN_LEASES)
+    return identical == disaggregated == len(expected)
 
 
-def until(holds, what):
-    deadline = time.time() + 30
-    while not holds():
-        if time.time() > deadline:
-            sys.exit(f"not within 30 s: {what}")
-        time.sleep(0.05)
-
-
-def prompt(number):
-    kinds = ["red", "old", "shy", "odd", "big", "sad"] * 7
-    foxes = " ".join(f"The {kind} fox number {number * 7 + place} sees the river and counts stones." for place, kind in enumerate(kinds))
-    return f"Story number {number}. {foxes} What does the fox do?"
-
-
-def ask(options, text):
-    body = {"model": options.served, "temperature": 0, "max_tokens": 24, "stream": True, "messages": [{"role": "user", "content": text}]}
-    request = urllib.request.Request(f"http://{HTTP}/v1/chat/completions", json.dumps(body).encode(), {"content-type": "application/json"})
-    begun, first, answer = time.time(), None, ""
-    for line in urllib.request.urlopen(request, timeout=120):
-        if line.startswith(b"data: {"):
-            for choice in json.loads(line[6:])["choices"]:
-                piece = choice["delta"].get("content") or ""
-                first = first or (time.time() - begun if piece else None)
-                answer += piece
-    return answer, 1e3 * (first or 0)
-
-
-def metric(pattern):
-    text = urllib.request.urlopen(f"http://{HTTP}/metrics", timeout=10).read().decode()
-    return sum(float(line.split()[-1]) for line in text.splitlines() if re.match(pattern, line))
-
-
-def run(options, name, whole):
-    answers = [ask(options, prompt(number)) for number in range(options.prompts)]
-    same = sum(answer == expected for (answer, _), expected in zip(answers, whole)) if whole else len(answers)
-    print(f"{name}: TTFT p50 {statistics.median(ttft for _, ttft in answers):.0f} ms, {same} of {len(answers)} texts the same", flush=True)
-    return [answer for answer, _ in answers], same == len(answers)
-
-
-def closed():
-    until(lambda: metric(r"starling_transfer_tickets_open") == 0, "no ticket is open")
+def check_faults(cluster, expected):
+    passed = True
+    for index, (fault, delay) in enumerate(FAULTS[: len(expected)]):
+        name = f"prefill{index}"
+        node = cluster.add_worker(name, "--worker-role", "prefill")
+        cluster.wait_ready(1, name)
+        timer = threading.Timer(delay, node.process.send_signal, [fault])
+        timer.start()
+        stream = complete(cluster, index)
+        timer.join()
+        cluster.kill(name)
+        identical = stream.text == expected[index]
+        passed &= identical
+        print(f"{fault.name} after {delay} s: TTFT {stream.ttft_ms:.0f} ms, identical output: {identical}", flush=True)
+    cluster.wait_for_zero(OPEN_LEASES)
+    return passed
 
 
 def main():
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--binary", default="target/release/starling")
-    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
-    parser.add_argument("--served", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser = serving_parser(__doc__)
     parser.add_argument("--prompts", type=int, default=20)
-    options = parser.parse_args()
-    print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}, prompts of about 620 tokens, answers of 24")
-    complete = r'starling_worker_sourced_total\{kind="split",outcome="complete"\}'
-    good = []
-
-    box = up(options, "1", "both")
-    whole, _ = run(options, "one worker", None)
-    end(box)
-
-    box = up(options, "2", "both")
-    for worker, role in [("box/0", "prefill"), ("box/1", "decode")]:
-        subprocess.run([options.binary, "role", worker, role, "--node", NODE, "--key-file", f"{HOME}/box/cluster.key"], check=True, stdout=subprocess.DEVNULL)
-    good.append(run(options, "split in one process", whole)[1] and metric(complete) == options.prompts)
-    closed()
-    end(box)
-
-    box = up(options, "1", "decode")
-    other = join(options, "far", 7591, "prefill")
-    good.append(run(options, "split between two nodes", whole)[1] and metric(complete) == options.prompts)
-    closed()
-    end(other)
-    end(box)
-
-    box = up(options, "1", "decode")
-    same = 0
-    for number, (moment, kind) in enumerate(MOMENTS):
-        other = join(options, f"far{number}", 7592 + number, "prefill")
-        timer = threading.Timer(moment, other.send_signal, [kind])
-        timer.start()
-        answer, ttft = ask(options, prompt(number))
-        timer.join()
-        same += answer == whole[number]
-        print(f"  {kind.name} after {moment} s: TTFT {ttft:.0f} ms")
-        end(other)
-    print(f"prefill node lost: {same} of {len(MOMENTS)} texts the same")
-    good.append(same == len(MOMENTS))
-    closed()
-    print("tickets open at the end: 0")
-    end(box)
-    sys.exit(0 if all(good) else 1)
+    args = parser.parse_args()
+    print_machine()
+    with Cluster(args.binary, "--model", args.model) as cluster:
+        cluster.add_worker("single")
+        cluster.wait_ready(1)
+        expected = measure(cluster, "aggregated", args.prompts)
+    with Cluster(args.binary) as cluster:
+        node = cluster.add_node("single", "--model", args.model, "--workers", 2)
+        cluster.wait_ready(2)
+        node.cli("role", "single/0", "prefill")
+        node.cli("role", "single/1", "decode")
+        passed = check_disaggregated(cluster, "disaggregated, one process", expected)
+    with Cluster(args.binary, "--model", args.model) as cluster:
+        cluster.add_worker("decode", "--worker-role", "decode")
+        cluster.add_worker("prefill", "--worker-role", "prefill")
+        cluster.wait_ready(2)
+        passed &= check_disaggregated(cluster, "disaggregated, two nodes", expected)
+    with Cluster(args.binary, "--model", args.model) as cluster:
+        cluster.add_worker("decode", "--worker-role", "decode")
+        passed &= check_faults(cluster, expected)
+    sys.exit(not passed)
 
 
 if __name__ == "__main__":

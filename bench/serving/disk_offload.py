@@ -1,60 +1,49 @@
-"""What a disk tier saves after a restart: time to the first token of a long prompt, computed and read back from disk.
+"""Compares the TTFT of a long prompt when its KV blocks are computed and when they are read from disk after a restart.
 
-  python3 bench/tier_restart.py [--binary target/release/starling] [--model FILE] [--tokens 1500] [--rounds 3]
-
-Each round starts a node with one worker and an empty disk tier, times the prompt (computed), ends the node in order, starts
-it again and times the same prompt (from disk). Both answers must be the same text. Two short requests go before each timed
-one, so that neither pays for the first use of anything. Prints a line a round and the medians with their ratio (bar: 0.4).
-Nothing but the standard library.
+Target: 0.4 of the computed TTFT, with identical output.
 """
 
-import argparse
 import statistics
 
-from nodes import Cluster, prompt, stop
-
-def started(arguments, cluster):
-    more = ["--model", arguments.model] if arguments.model else []
-    cluster.add("tier-bench", "--workers", "1", "--kv-mib", "128", "--kv-disk", str(cluster.home / "kv"), "--kv-disk-size", "4GiB", *more)
-    return cluster.ready(1)
+from harness import Cluster, random_prompt, serving_parser
 
 
-def timed(cluster, text, tokens):
+def serve_once(cluster, prompt):
+    """Starts a node, warms it up, completes the prompt and shuts the node down gracefully."""
+    cluster.add_worker("w0", "--kv-mib", 128, "--kv-disk", cluster.directory / "kv", "--kv-disk-size", "4GiB")
+    cluster.wait_ready(1)
     for seed in (1, 2):
-        cluster.stream(prompt(20, seed), 4).read()
-    return cluster.stream(text, tokens).read()
+        cluster.complete(random_prompt(20, seed), 4)
+    stream = cluster.complete(prompt, 16)
+    cluster.stop("w0")
+    return stream
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binary", default="target/release/starling")
-    parser.add_argument("--model")
-    parser.add_argument("--tokens", type=int, default=1500)
+    parser = serving_parser(__doc__)
+    parser.add_argument("--tokens", type=int, default=1500, help="prompt length")
     parser.add_argument("--rounds", type=int, default=3)
-    arguments = parser.parse_args()
-    computed, restored = [], []
-    for number in range(arguments.rounds):
-        cluster = Cluster(arguments.binary, "tier-bench")
-        try:
-            text = prompt(arguments.tokens, 100 + number)
-            cold = timed(started(arguments, cluster), text, 16)
-            stop(cluster.nodes.pop()[0])
-            kept = sum(file.stat().st_size for file in (cluster.home / "kv").rglob("blocks"))
-            warm = timed(started(arguments, cluster), text, 16)
-            stop(cluster.nodes.pop()[0])
-        finally:
-            cluster.end()
-        same = cold.text == warm.text
-        cached = (warm.usage.get("prompt_tokens_details") or {}).get("cached_tokens")
-        print(f"round {number + 1}: {cold.usage.get('prompt_tokens')} tokens, computed {cold.first:.0f} ms, after the restart "
-              f"{warm.first:.0f} ms with {cached} tokens from disk ({kept / 2**20:.0f} MiB kept), texts "
-              f"{'equal' if same else 'DIFFER'}", flush=True)
-        if not same:
-            raise SystemExit("the texts differ")
-        computed.append(cold.first)
-        restored.append(warm.first)
-    cold, warm = statistics.median(computed), statistics.median(restored)
-    print(f"medians: computed {cold:.0f} ms, restored {warm:.0f} ms: {warm / cold:.3f} (bar 0.4)")
+    args = parser.parse_args()
+    computed = []
+    restored = []
+    for index in range(args.rounds):
+        prompt = random_prompt(args.tokens, 100 + index)
+        with Cluster(args.binary, "--model", args.model) as cluster:
+            cold = serve_once(cluster, prompt)
+            disk_bytes = sum(file.stat().st_size for file in (cluster.directory / "kv").rglob("blocks"))
+            warm = serve_once(cluster, prompt)
+        print(
+            f"round {index + 1}: computed {cold.ttft_ms:.0f} ms, restored {warm.ttft_ms:.0f} ms, "
+            f"{warm.cached_tokens} of {cold.usage['prompt_tokens']} tokens from disk ({disk_bytes / 2**20:.0f} MiB)",
+            flush=True,
+        )
+        if cold.text != warm.text:
+            raise SystemExit("the output differs after the restart")
+        computed.append(cold.ttft_ms)
+        restored.append(warm.ttft_ms)
+    cold_ms = statistics.median(computed)
+    warm_ms = statistics.median(restored)
+    print(f"median: computed {cold_ms:.0f} ms, restored {warm_ms:.0f} ms, ratio {warm_ms / cold_ms:.3f} (target 0.4)")
 
 
 if __name__ == "__main__":

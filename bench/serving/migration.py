@@ -1,126 +1,109 @@
-"""Live migration: running streams of one worker node go on at another one, with the real model and real processes.
+"""Measures live migration between two worker nodes with a real model.
 
-  python3 bench/migrate.py [--binary target/release/starling] [--model FILE] [--streams 8] [--tokens 700] [--rounds 3]
+Each round starts streams on one worker and then makes that worker prefill-only, which migrates them to the other.
+Outputs must match an undisturbed run, and no token may be recomputed.
 
-A front node (gateway and router) and two worker nodes. Each round: the second worker only computes prompts, so that the streams
-answer at the first one; then the two change roles while every stream is in the middle of its answer, and all of them go on at
-the second, as they do when the first is drained. The next round goes back. Every text must be that of the same prompt undisturbed, and no
-token may be computed twice. A pause is the time in which a stream is in no worker's batch, as the workers measure it: from the
-end of its last step at the one to the beginning of its first at the other. Prints a line a round: the mean pause, the gap of
-each stream at its client (the longest between two of its pieces within two seconds of the change: the pause and one step), the
-usual gap before it, the time until the first worker has nothing left; then the percentiles over all streams. Bars: pause p99
-60 ms, total 2 s. Nothing but the standard library.
+The pause is the time a sequence spends in neither worker's batch. The client gap is a stream's longest inter-token
+latency (ITL) around the migration. Targets: pause p99 60 ms, drain time 2 s.
 """
 
-import argparse
+import collections
 import re
 import statistics
-import threading
 import time
-import urllib.request
 
-from nodes import Cluster, metric, prompt
+from harness import (
+    MIGRATIONS,
+    RECOMPUTED_TOKENS,
+    RUNNING_SEQUENCES,
+    Cluster,
+    count_equal,
+    percentile,
+    random_prompt,
+    scrape,
+    serving_parser,
+    wait_for,
+)
 
-MOVED = r'starling_gateway_moved_total\{outcome="moved"\}'
-RECOMPUTED = r"starling_worker_tokens_recomputed_total"
-
-
-def paused(nodes):
-    """(moves, seconds in all, {bucket: moves at most that long}) of every worker."""
-    name, buckets = "starling_worker_move_pause_seconds", {}
-    for _, facts in nodes:
-        text = urllib.request.urlopen(f"http://{facts['http']}/metrics", timeout=10).read().decode()
-        for line in text.splitlines():
-            found = re.match(name + r'_bucket\{.*le="([^"]+)"\} (\S+)', line)
-            if found:
-                bucket = float(found.group(1).replace("+Inf", "inf"))
-                buckets[bucket] = buckets.get(bucket, 0) + float(found.group(2))
-    return metric(nodes, name + "_count"), metric(nodes, name + "_sum"), buckets
+PAUSE = "starling_worker_move_pause_seconds"
+ROLE_PROPAGATION_S = 1
 
 
-def role(cluster, name, role):
-    """Steers new requests: a worker that only computes prompts takes none while another one answers."""
-    cluster.verb("role", f"{name}/0", role)
-    # The router looks at the directory a few times a second.
-    time.sleep(1)
+def start_streams(cluster, prompts, max_tokens, salt):
+    streams = [cluster.stream(prompt, max_tokens, cache_salt=salt) for prompt in prompts]
+    return [stream.read_in_background() for stream in streams]
 
 
-def run(cluster, texts, arguments, salt):
-    streams = [cluster.stream(text, arguments.tokens, salt=salt) for text in texts]
-    threads = [threading.Thread(target=stream.follow) for stream in streams]
-    for thread in threads:
-        thread.start()
-    return streams, threads
+def run_round(cluster, prompts, expected, max_tokens, index):
+    """Returns each stream's client gap in ms."""
+    source = f"w{index % 2}"
+    target = f"w{1 - index % 2}"
+    cluster.set_role(source, "both")
+    cluster.set_role(target, "prefill")
+    time.sleep(ROLE_PROPAGATION_S)
+    before = {name: cluster.metric(name) for name in (MIGRATIONS, RECOMPUTED_TOKENS, f"{PAUSE}_sum", f"{PAUSE}_count")}
+    streams = start_streams(cluster, prompts, max_tokens, f"round-{index}")
+    wait_for("decoding", lambda: all(len(stream.chunk_times) >= max_tokens // 4 for stream in streams), timeout=600)
+    running = cluster.nodes[source].metric(RUNNING_SEQUENCES)
+    cluster.set_role(target, "both")
+    time.sleep(ROLE_PROPAGATION_S)
+
+    start = time.perf_counter()
+    cluster.set_role(source, "prefill")
+    wait_for("the drain", lambda: cluster.nodes[source].metric(RUNNING_SEQUENCES) == 0, timeout=600)
+    drain_s = time.perf_counter() - start
+
+    identical = count_equal([stream.join().text for stream in streams], expected)
+    delta = {name: cluster.metric(name) - value for name, value in before.items()}
+    window_end = start + max(drain_s, 2)
+    gaps_ms = [1e3 * max(b - a for a, b in stream.intervals() if start - 0.05 <= a <= window_end) for stream in streams]
+    itl_ms = 1e3 * statistics.median(b - a for stream in streams for a, b in stream.intervals() if a < start)
+    pause_ms = 1e3 * delta[f"{PAUSE}_sum"] / max(1, delta[f"{PAUSE}_count"])
+    print(
+        f"round {index + 1}: {delta[MIGRATIONS]:.0f} of {running:.0f} migrated, {identical} identical outputs, "
+        f"{delta[RECOMPUTED_TOKENS]:.0f} tokens recomputed, mean pause {pause_ms:.1f} ms, "
+        f"max client gap {max(gaps_ms):.0f} ms (normal ITL {itl_ms:.0f} ms), drained in {drain_s:.2f} s (target 2)",
+        flush=True,
+    )
+    if identical != len(prompts) or delta[MIGRATIONS] != running or delta[RECOMPUTED_TOKENS]:
+        raise SystemExit("expected every stream to migrate with identical output and no recomputation")
+    return gaps_ms
 
 
-def round_of(cluster, texts, whole, arguments, number):
-    source, target = ("one", "two") if number % 2 == 0 else ("two", "one")
-    role(cluster, source, "both")
-    role(cluster, target, "prefill")
-    before = metric(cluster.nodes, MOVED), metric(cluster.nodes, RECOMPUTED)
-    count, seconds, _ = paused(cluster.nodes)
-    streams, threads = run(cluster, texts, arguments, f"round-{number}")
-    while any(len(getattr(stream, "times", [])) < arguments.tokens // 4 for stream in streams):
-        time.sleep(0.01)
-    running = metric(cluster.nodes[1 + number % 2:2 + number % 2], "starling_worker_sequences_running")
-    role(cluster, target, "both")
-    begun = time.perf_counter()
-    cluster.verb("role", f"{source}/0", "prefill")
-    while metric(cluster.nodes[1 + number % 2:2 + number % 2], "starling_worker_sequences_running") > 0:
-        time.sleep(0.02)
-    total = time.perf_counter() - begun
-    for thread in threads:
-        thread.join()
-    pauses, usual = [], []
-    for stream in streams:
-        gaps = list(zip(stream.times, (b - a for a, b in zip(stream.times, stream.times[1:]))))
-        usual.append(statistics.median(gap for at, gap in gaps if at < begun))
-        pauses.append(max(gap for at, gap in gaps if begun - 0.05 <= at <= begun + max(total, 2)))
-    moved = metric(cluster.nodes, MOVED) - before[0]
-    recomputed = metric(cluster.nodes, RECOMPUTED) - before[1]
-    same = sum(stream.text == text for stream, text in zip(streams, whole))
-    after = paused(cluster.nodes)
-    mean = 1e3 * (after[1] - seconds) / max(1, after[0] - count)
-    shown = " ".join(f"{1e3 * pause:.0f}" for pause in sorted(pauses))
-    print(f"round {number + 1}, {source} to {target}: {moved:.0f} of {running:.0f} moved, {same} of {len(texts)} texts the same, {recomputed:.0f} tokens "
-          f"recomputed; mean pause {mean:.1f} ms; longest gaps {shown} ms, usual gap {1e3 * statistics.median(usual):.0f} ms; empty after {total:.2f} s", flush=True)
-    if same != len(texts) or moved != running or recomputed:
-        raise SystemExit("this round is not as it should be")
-    return pauses, total
+def report_pauses(cluster):
+    buckets = collections.Counter()
+    for node in cluster.nodes.values():
+        for series, count in scrape(node.url, f"{PAUSE}_bucket").items():
+            buckets[float(re.search(r'\ble="([^"]+)"', series)[1])] += count
+    total = cluster.metric(f"{PAUSE}_count")
+
+    def upper_bound_ms(fraction):
+        return 1e3 * min(bound for bound, count in buckets.items() if count >= total * fraction)
+
+    mean_ms = 1e3 * cluster.metric(f"{PAUSE}_sum") / total
+    print(f"pause, ms: mean {mean_ms:.1f}, p50 <= {upper_bound_ms(0.5):g}, p99 <= {upper_bound_ms(0.99):g} (target 60)")
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--binary", default="target/release/starling")
-    parser.add_argument("--model")
+    parser = serving_parser(__doc__)
     parser.add_argument("--streams", type=int, default=8)
-    parser.add_argument("--tokens", type=int, default=700)
-    parser.add_argument("--prompt", type=int, default=300)
+    parser.add_argument("--tokens", type=int, default=700, help="output length")
+    parser.add_argument("--prompt", type=int, default=300, help="prompt length")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--threads", type=int, default=1, help="of each worker; more than the cores together make every step slow")
-    arguments = parser.parse_args()
-    cluster = Cluster(arguments.binary, "migrate")
-    same = ["--role", "worker", "--workers", "1", "--threads", str(arguments.threads)] + (["--model", arguments.model] if arguments.model else [])
-    try:
-        cluster.add("front", "--role", "router,gateway")
-        for name in ("one", "two"):
-            cluster.add(name, *same)
-        cluster.ready(2)
-        texts = [prompt(arguments.prompt, seed) for seed in range(arguments.streams)]
-        streams, threads = run(cluster, texts, arguments, "whole")
-        for thread in threads:
-            thread.join()
-        whole = [stream.text for stream in streams]
-        rounds = [round_of(cluster, texts, whole, arguments, number) for number in range(arguments.rounds)]
-        count, seconds, buckets = paused(cluster.nodes)
-    finally:
-        cluster.end()
-    bound = [min(bucket for bucket, moves in buckets.items() if moves >= count * share) for share in (0.5, 0.99)]
-    print(f"pauses of {count:.0f} moves: mean {1e3 * seconds / count:.1f} ms, p50 at most {1e3 * bound[0]:.0f} ms, p99 at most {1e3 * bound[1]:.0f} ms (bar 60)")
-    pauses = sorted(pause for of_round, _ in rounds for pause in of_round)
-    worst = pauses[min(len(pauses) - 1, int(len(pauses) * 0.99))]
-    print(f"longest gaps of {len(pauses)} streams at their clients: p50 {1e3 * statistics.median(pauses):.0f} ms, p99 {1e3 * worst:.0f} ms; "
-          f"empty at most after {max(total for _, total in rounds):.2f} s (bar 2)")
+    parser.add_argument("--threads", type=int, default=1, help="per worker; do not oversubscribe the cores")
+    args = parser.parse_args()
+    prompts = [random_prompt(args.prompt, seed) for seed in range(args.streams)]
+    with Cluster(args.binary, "--model", args.model, "--threads", args.threads) as cluster:
+        cluster.add_gateway()
+        cluster.add_worker("w0")
+        cluster.add_worker("w1")
+        cluster.wait_ready(2)
+        expected = [stream.join().text for stream in start_streams(cluster, prompts, args.tokens, "reference")]
+        gaps_ms = []
+        for index in range(args.rounds):
+            gaps_ms += run_round(cluster, prompts, expected, args.tokens, index)
+        report_pauses(cluster)
+    print(f"client gap, ms: p50 {statistics.median(gaps_ms):.0f}, p99 {percentile(gaps_ms, 0.99):.0f}")
 
 
 if __name__ == "__main__":

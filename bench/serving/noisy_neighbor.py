@@ -1,9 +1,8 @@
-#!/usr/bin/env python3
 """Measures tenant isolation: one tenant abuses a gateway while a second sends ordinary requests.
 
 Starts a gateway and two simulated workers with default settings. For each abuse, prints the second tenant's errors and
-time to first token (TTFT), the slowest /live and the gateway's peak RSS. Exits with 1 on an error or above 600 MB; a p99
-TTFT above three times the quiet value is marked. Linux only; takes under three minutes.
+time to first token (TTFT), the slowest /live and the gateway's peak RSS. Exits with 1 on an error or above 600 MB; a
+p99 TTFT above three times the quiet value is marked. Linux only; takes under three minutes.
 """
 
 import argparse
@@ -13,17 +12,15 @@ import concurrent.futures
 import http.client
 import itertools
 import json
-import math
 import multiprocessing
 import os
 import pathlib
-import re
 import resource
 import sys
 import time
 import urllib.request
 
-import nodes
+from harness import RELEASE, Cluster, percentile, random_prompt
 
 MODEL = "simulated"
 NOISY_KEY = "key-of-the-noisy-tenant"
@@ -55,8 +52,12 @@ TINY_OBJECTS = [{"a": 1}] * 1_000_000
 ABUSES = {
     "large-batch": lambda: Abuse(1, completion(prompt=["a"] * 128, n=2)),
     "parallel-batches": lambda: Abuse(8, completion(prompt=["a"] * 20)),
-    "unread-streams": lambda: Abuse(3, completion(prompt="a", max_tokens=30_000, stream=True, logprobs=5, ignore_eos=True), hold=True),
-    "long-generations": lambda: Abuse(48, completion(prompt="a", max_tokens=30_000, stream=True, ignore_eos=True), hold=True),
+    "unread-streams": lambda: Abuse(
+        3, completion(prompt="a", max_tokens=30_000, stream=True, logprobs=5, ignore_eos=True), hold=True
+    ),
+    "long-generations": lambda: Abuse(
+        48, completion(prompt="a", max_tokens=30_000, stream=True, ignore_eos=True), hold=True
+    ),
     "objects-in-tools": lambda: Abuse(8, chat(tools=TINY_OBJECTS)),
     "objects-in-kwargs": lambda: Abuse(8, chat(chat_template_kwargs={"a": TINY_OBJECTS})),
     "objects-in-unknown": lambda: Abuse(8, chat(unknown=TINY_OBJECTS)),
@@ -113,7 +114,7 @@ def run_abuser(address, name, seconds, pipe):
 
 def probe_ttft(address, number):
     """Sends one request as the quiet tenant on a new connection and returns its TTFT in ms."""
-    body = {"model": MODEL, "prompt": nodes.prompt(30, number), "max_tokens": 4, "stream": True, "ignore_eos": True}
+    body = {"model": MODEL, "prompt": random_prompt(30, number), "max_tokens": 4, "stream": True, "ignore_eos": True}
     if number % 10 == 0:
         body["user"] = "u" * LARGE_PROBE_BYTES
     headers = {"authorization": f"Bearer {QUIET_KEY}", "content-type": "application/json"}
@@ -133,30 +134,29 @@ def probe_live(address):
         return (time.perf_counter() - start) * 1e3
 
 
-def percentile(probes, fraction):
-    values = sorted(probe.result() for probe in probes if not probe.exception())
-    return values[math.ceil(fraction * len(values)) - 1] if values else math.inf
+def latencies(probes):
+    return [probe.result() for probe in probes if not probe.exception()]
 
 
 def measure(cluster, seconds, numbers):
     """Probes at a fixed rate (open loop), so that a stall cannot hide its own samples."""
-    proc = pathlib.Path(f"/proc/{cluster.nodes[0][0].pid}")
+    proc = pathlib.Path(f"/proc/{cluster.gateway.process.pid}")
     (proc / "clear_refs").write_text("5")  # Resets the peak RSS.
     requests = []
-    lives = []
+    liveness_probes = []
     end = time.monotonic() + seconds
     with concurrent.futures.ThreadPoolExecutor(64) as pool:
         while time.monotonic() < end:
-            requests.append(pool.submit(probe_ttft, cluster.http, next(numbers)))
-            lives.append(pool.submit(probe_live, cluster.http))
+            requests.append(pool.submit(probe_ttft, cluster.gateway.http, next(numbers)))
+            liveness_probes.append(pool.submit(probe_live, cluster.gateway.http))
             time.sleep(PROBE_INTERVAL_S)
     return argparse.Namespace(
         requests=len(requests),
-        errors=[probe.exception() for probe in requests + lives if probe.exception()],
-        p50=percentile(requests, 0.5),
-        p99=percentile(requests, 0.99),
-        live=percentile(lives, 1),
-        rss=int(re.search(r"VmHWM:\s*(\d+)", (proc / "status").read_text())[1]) * 1024 / 1e6,
+        errors=[probe.exception() for probe in requests + liveness_probes if probe.exception()],
+        p50=percentile(latencies(requests), 0.5),
+        p99=percentile(latencies(requests), 0.99),
+        live=percentile(latencies(liveness_probes), 1),
+        rss=cluster.gateway.memory_bytes("VmHWM") / 1e6,
     )
 
 
@@ -164,8 +164,11 @@ def report(name, result, quiet, outcomes=""):
     """Prints one row and returns whether the case passed."""
     ratio = result.p99 / quiet.p99
     mark = "!" if ratio > TTFT_RATIO_TARGET else " "
-    print(f"{name:20}{result.requests:9}{len(result.errors):7}{result.p50:8.1f}{result.p99:8.1f}{quiet.p99:10.1f}"
-          f"{ratio:6.1f}x{mark}{result.live:9.1f}{result.rss:8.0f}  {outcomes}", flush=True)
+    print(
+        f"{name:20}{result.requests:9}{len(result.errors):7}{result.p50:8.1f}{result.p99:8.1f}{quiet.p99:10.1f}"
+        f"{ratio:6.1f}x{mark}{result.live:9.1f}{result.rss:8.0f}  {outcomes}",
+        flush=True,
+    )
     if result.errors:
         print(f"  first error: {result.errors[0]!r}")
     return not result.errors and result.rss < RSS_MAX_MB
@@ -173,20 +176,15 @@ def report(name, result, quiet, outcomes=""):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binary")
+    parser.add_argument("--binary", default=RELEASE / "starling")
     parser.add_argument("--cases", nargs="+", choices=ABUSES, default=list(ABUSES))
     parser.add_argument("--seconds", type=float, default=10, help="duration of each case")
     args = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    cluster = nodes.Cluster(args.binary, "noisy-neighbor")
-    try:
-        keys = cluster.home / "api-keys"
-        keys.touch(0o600)
-        keys.write_text(f"{NOISY_KEY} tenant=noisy\n{QUIET_KEY} tenant=quiet\n")
-        cluster.key = QUIET_KEY
-        cluster.add("gateway", "--role", "gateway,router", "--api-keys-file", str(keys))
-        cluster.add("workers", "--engine", "simulated", "--served-name", MODEL, "--workers", "2")
-        cluster.ready(2)
+    with Cluster(args.binary) as cluster:
+        cluster.add_gateway(*cluster.use_api_keys(f"{QUIET_KEY} tenant=quiet", f"{NOISY_KEY} tenant=noisy"))
+        cluster.add_node("workers", "--engine", "simulated", "--served-name", MODEL, "--workers", "2")
+        cluster.wait_ready(2)
         numbers = itertools.count()
         measure(cluster, 1, numbers)  # Warm-up.
         print(f"{'case':20} requests errors  p50 ms  p99 ms quiet p99  ratio  /live ms  RSS MB  abuser's outcomes")
@@ -194,15 +192,15 @@ def main():
         passed = report("quiet", quiet, quiet)
         for name in args.cases:
             receiver, sender = multiprocessing.Pipe(duplex=False)
-            abuser = multiprocessing.Process(target=run_abuser, args=(cluster.http, name, args.seconds, sender), daemon=True)
+            abuser = multiprocessing.Process(
+                target=run_abuser, args=(cluster.gateway.http, name, args.seconds, sender), daemon=True
+            )
             abuser.start()
             sender.close()
             receiver.recv()
             passed &= report(name, measure(cluster, args.seconds, numbers), quiet, receiver.recv())
             abuser.join()
-            nodes.settled(cluster.nodes[:1], "starling_gateway_requests_in_flight", 0)
-    finally:
-        cluster.end()
+            cluster.wait_for_zero("starling_gateway_requests_in_flight")
     print("no errors, and RSS within its limit" if passed else "FAILED")
     return 0 if passed else 1
 

@@ -1,65 +1,61 @@
-"""The greedy answers that the embedded engine is judged by: the publisher's weights, computed without rounding anything.
+"""Generates greedy.jsonl, the reference outputs of the CPU engine's tests.
 
-llama.cpp rounds activations to eight bits before it multiplies them with quantized weights, so on a quantized file it
-differs from itself whenever anything is computed in another order. Here the weights are widened to f32 first, exactly,
-and run by llama.cpp with f32 keys and values and without flash attention: nothing is rounded but f32 sums.
+  bench/run.py golden-outputs generate --model "$(starling fetch)" > greedy.jsonl
+  bench/run.py golden-outputs compare --model FILE.gguf
 
-  python bench/reference.py golden --model "$(starling fetch)" > actors/backends/cpu/src/testdata/greedy.jsonl
-  python bench/reference.py llama  --model FILE     how many answers llama.cpp on a GGUF file shares with the golden ones
+With quantized weights, llama.cpp rounds activations to 8 bits, so its output depends on evaluation order. The reference
+therefore uses f32 weights, an f32 KV cache and no flash attention. `compare` checks llama.cpp's defaults against it.
 
-Needs `pip install xllamacpp gguf numpy`. The f32 file, 540 MB for the default model, is kept in the cache folder.
+Needs `pip install xllamacpp gguf numpy`. The f32 model (540 MB for the default model) is cached.
 """
 
-import argparse
-import json
 import os
-import sys
+from pathlib import Path
 
-import llama_cpp
+from harness import ROOT, argument_parser, json_lines
+from peers import llama_cpp
 
-GOLDEN = os.path.join(llama_cpp.HERE, "..", "actors", "backends", "cpu", "src", "testdata", "greedy.jsonl")
+GOLDEN = ROOT / "actors/backends/cpu/src/testdata/greedy.jsonl"
 
 
-def widened(folder):
-    """The path of a GGUF file with every weight of a Hugging Face folder as f32; written on first use."""
-    import to_gguf
+def cached_f32_model(directory):
+    from tools import to_gguf
 
-    cache = os.path.join(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "starling", "reference")
-    path = os.path.join(cache, os.path.basename(os.path.normpath(folder)) + ".f32.gguf")
-    if not os.path.exists(path):
-        os.makedirs(cache, exist_ok=True)
-        to_gguf.convert(folder, path, "f32")
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "starling/reference")
+    path = cache / f"{directory.name}.f32.gguf"
+    if not path.exists():
+        cache.mkdir(parents=True, exist_ok=True)
+        to_gguf.convert(directory, path, "f32")
     return path
 
 
-def llama(args):
-    with open(GOLDEN, encoding="utf-8") as file:
-        golden = [json.loads(line) for line in file]
-    server = llama_cpp.start(args.model, args.threads, 1)
-    equal = 0
-    for case in golden:
-        tokens, _ = llama_cpp.answer(server, case["prompt"], len(case["tokens"]), with_gaps=False)
-        at = next((i for i, pair in enumerate(zip(tokens, case["tokens"])) if pair[0] != pair[1]), None)
-        equal += at is None
-        if at is not None:
-            print(f"{case['name']}: parts at token {at}, where the reference's gap is {case['gaps'][at]}", flush=True)
-    print(f"llama.cpp on the file: {equal} of {len(golden)} answers equal the reference's", flush=True)
-
-
-def golden(args):
-    llama_cpp.print_answers(llama_cpp.start(widened(args.model), args.threads, 1, exact=True), args.tokens)
+def compare(server):
+    cases = json_lines(GOLDEN.read_text(encoding="utf-8"))
+    identical = 0
+    for case in cases:
+        for index, token in enumerate(case["tokens"]):
+            if llama_cpp.greedy_step(server, case["prompt"] + case["tokens"][:index])["tokens"][0] != token:
+                print(f"{case['name']}: diverges at token {index}, reference logit gap {case['gaps'][index]}")
+                break
+        else:
+            identical += 1
+    print(f"{identical} of {len(cases)} outputs match the reference")
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=["golden", "llama"])
-    parser.add_argument("--model", required=True)
+    parser = argument_parser(__doc__)
+    parser.add_argument("mode", choices=["generate", "compare"])
+    parser.add_argument("--model", type=Path, required=True)
     parser.add_argument("--threads", type=int, default=2)
     parser.add_argument("--tokens", type=int, default=32)
     args = parser.parse_args()
-    (golden if args.what == "golden" else llama)(args)
-    sys.stdout.flush()
-    os._exit(0)  # the server's threads do not end by themselves
+    if args.mode == "generate":
+        server = llama_cpp.start_server(cached_f32_model(args.model), args.threads, exact=True)
+        llama_cpp.print_greedy_outputs(server, args.tokens)
+    else:
+        server = llama_cpp.start_server(args.model, args.threads)
+        compare(server)
+    llama_cpp.exit_process()
 
 
 if __name__ == "__main__":

@@ -1,13 +1,9 @@
-"""Token ids of some awkward texts, by llama.cpp, as JSON: golden data of the engine's tokenizer test.
+"""Tokenizes edge-case texts with llama.cpp and prints the golden data of the tokenizer test as JSON."""
 
-    python bench/tokenizer_llama_cpp.py --model FILE > actors/backends/cpu/src/testdata/tokenizer.json
-"""
-
-import argparse
 import json
-import os
 
-import llama_cpp
+from harness import argument_parser
+from peers import llama_cpp
 
 TEXTS = [
     "Hello, world!",
@@ -15,7 +11,7 @@ TEXTS = [
     "It's we're they'll I'd don't CAN'T",
     "12345 3.14159 1,000,000 2026-11-29",
     "line one\nline two\r\n\r\n\tindented",
-    "fn main() { println!(\"{}\", a[0] + b_c->d); }",
+    'fn main() { println!("{}", a[0] + b_c->d); }',
     "    def f(x):\n        return x**2  # squared\n",
     "naïve café façade Ærøskøbing",
     "日本語の文章です。漢字とかな。",
@@ -39,15 +35,12 @@ TEXTS = [
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argument_parser(__doc__)
     parser.add_argument("--model", required=True)
-    server = llama_cpp.start(parser.parse_args().model, 2, 1)
-    lines = []
-    for text in TEXTS:
-        body = {"content": text, "add_special": False, "parse_special": True}
-        lines.append(json.dumps({"text": text, "ids": llama_cpp.post(server, "/tokenize", body)["tokens"]}))
-    print("[\n" + ",\n".join(lines) + "\n]", flush=True)
-    os._exit(0)  # the server's threads do not end by themselves
+    server = llama_cpp.start_server(parser.parse_args().model, threads=2)
+    lines = [json.dumps({"text": text, "ids": llama_cpp.tokenize(server, text)}) for text in TEXTS]
+    print("[\n" + ",\n".join(lines) + "\n]")
+    llama_cpp.exit_process()
 
 
 if __name__ == "__main__":

@@ -1,12 +1,11 @@
-"""A GGUF file of a model in a Hugging Face folder, for llama.cpp and for the tests that read such files.
+"""Converts a Hugging Face model directory to GGUF.
 
-  python bench/to_gguf.py "$(starling fetch)" FILE.gguf --type q4_1
+  bench/run.py to-gguf "$(starling fetch)" FILE.gguf --type q4_1
 
-Llama architecture and a byte-level BPE tokenizer alone. `f32` keeps every weight exactly; `q4_1` takes four bits and keeps the
-embedding, which is the output matrix as well, at eight. Needs `pip install gguf numpy`.
+Supports the Llama architecture with a byte-level BPE tokenizer. `f32` is lossless; `q4_1` stores the embedding and
+output matrices as Q8_0. Needs `pip install gguf numpy`.
 """
 
-import argparse
 import json
 import os
 import pathlib
@@ -14,24 +13,32 @@ import pathlib
 import gguf
 import numpy
 
-NAMES = {
-    "input_layernorm": "attn_norm", "self_attn.q_proj": "attn_q", "self_attn.k_proj": "attn_k",
-    "self_attn.v_proj": "attn_v", "self_attn.o_proj": "attn_output", "post_attention_layernorm": "ffn_norm",
-    "mlp.gate_proj": "ffn_gate", "mlp.up_proj": "ffn_up", "mlp.down_proj": "ffn_down",
+from harness import argument_parser
+
+LAYER_TENSORS = {
+    "input_layernorm": "attn_norm",
+    "self_attn.q_proj": "attn_q",
+    "self_attn.k_proj": "attn_k",
+    "self_attn.v_proj": "attn_v",
+    "self_attn.o_proj": "attn_output",
+    "post_attention_layernorm": "ffn_norm",
+    "mlp.gate_proj": "ffn_gate",
+    "mlp.up_proj": "ffn_up",
+    "mlp.down_proj": "ffn_down",
 }
-OUTER = {"model.embed_tokens": "token_embd", "model.norm": "output_norm", "lm_head": "output"}
+GLOBAL_TENSORS = {"model.embed_tokens": "token_embd", "model.norm": "output_norm", "lm_head": "output"}
 
 
-def tensors(path):
-    """Name and f32 array of every tensor of a safetensors file; BF16 is the upper half of f32."""
+def read_tensors(path):
+    """Yields the name and f32 values of each tensor in a safetensors file; BF16 is the upper half of f32."""
     data = numpy.memmap(path, dtype=numpy.uint8, mode="r")
-    begin = 8 + int(data[:8].view("<u8")[0])
-    header = json.loads(bytes(data[8:begin]))
+    data_start = 8 + int(data[:8].view("<u8")[0])
+    header = json.loads(bytes(data[8:data_start]))
     for name, entry in header.items():
         if name == "__metadata__":
             continue
-        start, end = (begin + offset for offset in entry["data_offsets"])
-        raw = numpy.array(data[start:end])
+        start, end = entry["data_offsets"]
+        raw = numpy.array(data[data_start + start : data_start + end])
         if entry["dtype"] == "BF16":
             values = (raw.view("<u2").astype("<u4") << 16).view("<f4")
         else:
@@ -39,21 +46,21 @@ def tensors(path):
         yield name.removesuffix(".weight"), values.reshape(entry["shape"])
 
 
-def renamed(name):
-    if name in OUTER:
-        return OUTER[name]
+def gguf_name(name):
+    if name in GLOBAL_TENSORS:
+        return GLOBAL_TENSORS[name]
     _, _, layer, part = name.split(".", 3)
-    return f"blk.{layer}.{NAMES[part]}"
+    return f"blk.{layer}.{LAYER_TENSORS[part]}"
 
 
-def paired(values, heads):
-    """Rotary halves to pairs, as llama.cpp wants them."""
+def interleave_rope(values, heads):
+    """Permutes rows from Hugging Face's half-split RoPE layout to llama.cpp's interleaved layout."""
     return values.reshape(heads, 2, -1, values.shape[1]).swapaxes(1, 2).reshape(values.shape)
 
 
-def describe(writer, folder, config):
+def write_metadata(writer, directory, config):
     heads = config["num_attention_heads"]
-    writer.add_name(config.get("_name_or_path") or folder.name)
+    writer.add_name(config.get("_name_or_path") or directory.name)
     writer.add_block_count(config["num_hidden_layers"])
     writer.add_context_length(config["max_position_embeddings"])
     writer.add_embedding_length(config["hidden_size"])
@@ -66,39 +73,42 @@ def describe(writer, folder, config):
     writer.add_vocab_size(config["vocab_size"])
 
 
-def tokenizer(writer, folder, config, pre):
-    model = json.loads((folder / "tokenizer.json").read_text())
+def write_tokenizer(writer, directory, config, pre):
+    model = json.loads((directory / "tokenizer.json").read_text())
     special = {token["id"]: token["content"] for token in model["added_tokens"]}
-    tokens = special | {number: text for text, number in model["model"]["vocab"].items()}
-    kinds = [gguf.TokenType.CONTROL if number in special else gguf.TokenType.NORMAL for number in range(config["vocab_size"])]
+    tokens = special | {token_id: text for text, token_id in model["model"]["vocab"].items()}
+    token_types = [
+        gguf.TokenType.CONTROL if token_id in special else gguf.TokenType.NORMAL
+        for token_id in range(config["vocab_size"])
+    ]
     writer.add_tokenizer_model("gpt2")
     writer.add_tokenizer_pre(pre)
-    writer.add_token_list([tokens[number] for number in range(config["vocab_size"])])
-    writer.add_token_types(kinds)
+    writer.add_token_list([tokens[token_id] for token_id in range(config["vocab_size"])])
+    writer.add_token_types(token_types)
     writer.add_add_bos_token(False)
-    gguf.SpecialVocab(folder, load_merges=True, n_vocab=config["vocab_size"]).add_to_gguf(writer)
+    gguf.SpecialVocab(directory, load_merges=True, n_vocab=config["vocab_size"]).add_to_gguf(writer)
 
 
-def convert(folder, path, kind, pre="smollm"):
-    """Writes `path` whole or not at all."""
-    folder = pathlib.Path(folder)
-    config = json.loads((folder / "config.json").read_text())
+def convert(directory, path, quantization, pre="smollm"):
+    """Writes the GGUF file atomically."""
+    directory = pathlib.Path(directory)
+    config = json.loads((directory / "config.json").read_text())
     writer = gguf.GGUFWriter(f"{path}.part", "llama")
-    describe(writer, folder, config)
-    tokenizer(writer, folder, config, pre)
+    write_metadata(writer, directory, config)
+    write_tokenizer(writer, directory, config, pre)
     heads = {"attn_q": config["num_attention_heads"], "attn_k": config["num_key_value_heads"]}
-    for file in sorted(folder.glob("*.safetensors")):
-        for name, values in tensors(file):
-            name = renamed(name)
+    for file in sorted(directory.glob("*.safetensors")):
+        for name, values in read_tensors(file):
+            name = gguf_name(name)
             part = name.rsplit(".", 1)[-1]
             if part in heads:
-                values = paired(values, heads[part])
-            store = gguf.GGMLQuantizationType.F32
-            if kind == "q4_1" and values.ndim == 2:
+                values = interleave_rope(values, heads[part])
+            dtype = gguf.GGMLQuantizationType.F32
+            if quantization == "q4_1" and values.ndim == 2:
                 embedding = part in ("token_embd", "output")
-                store = gguf.GGMLQuantizationType.Q8_0 if embedding else gguf.GGMLQuantizationType.Q4_1
-            writer.add_tensor(f"{name}.weight", gguf.quantize(numpy.ascontiguousarray(values), store), raw_dtype=store)
-    writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q4_1 if kind == "q4_1" else gguf.LlamaFileType.ALL_F32)
+                dtype = gguf.GGMLQuantizationType.Q8_0 if embedding else gguf.GGMLQuantizationType.Q4_1
+            writer.add_tensor(f"{name}.weight", gguf.quantize(numpy.ascontiguousarray(values), dtype), raw_dtype=dtype)
+    writer.add_file_type(gguf.LlamaFileType.MOSTLY_Q4_1 if quantization == "q4_1" else gguf.LlamaFileType.ALL_F32)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()
@@ -107,13 +117,13 @@ def convert(folder, path, kind, pre="smollm"):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("folder")
+    parser = argument_parser(__doc__)
+    parser.add_argument("directory")
     parser.add_argument("file")
     parser.add_argument("--type", choices=["f32", "q4_1"], default="q4_1")
-    parser.add_argument("--pre", default="smollm", help="how the tokenizer cuts words, in llama.cpp's terms")
+    parser.add_argument("--pre", default="smollm", help="llama.cpp pre-tokenizer name")
     args = parser.parse_args()
-    convert(args.folder, args.file, args.type, args.pre)
+    convert(args.directory, args.file, args.type, args.pre)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""The openai SDK against running nodes: streaming and unary give the same text, tools make a round trip, and errors are
-its own exceptions.
+"""End-to-end test with the OpenAI Python SDK: streaming, structured output, tool calls and error types.
 
-Usage: openai_sdk.py STARLING MODEL. Starts `STARLING up` on free ports in a temporary folder: with the model, then with a
-simulated engine that is told what to say.
+Usage: openai_sdk.py BINARY MODEL
+
+Runs one node with the real model, then one with a simulated engine that produces scripted output.
 """
 
 import json
@@ -23,7 +23,7 @@ PROMPTS = [
     "Wie heißt die Hauptstadt von Österreich?",
     "List three colours, separated by commas.",
 ]
-READY_WITHIN_S = 60
+STARTUP_TIMEOUT_S = 60
 
 
 TOOLS = [
@@ -36,27 +36,30 @@ TOOLS = [
         },
     }
 ]
-CALL = '<think>They ask.</think>I look.\n<tool_call>\n{"name": "weather", "arguments": {"city": "Köln"}}\n</tool_call>'
+TOOL_CALL_OUTPUT = (
+    '<think>They ask.</think>I look.\n<tool_call>\n{"name": "weather", "arguments": {"city": "Köln"}}\n</tool_call>'
+)
 
 
-def start(binary, folder, *args):
-    """A node; (process, base URL, model name, cluster address)."""
+def start_node(binary, data_dir, *args):
+    """Returns the process and the fields of its `ready` line."""
     command = [binary, "up", "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0", "--name", "sdk", *args]
-    command += ["--data-dir", folder, "--workers", "1", "--log-level", "warn"]
+    command += ["--data-dir", data_dir, "--workers", "1", "--log-level", "warn"]
     node = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-    overdue = threading.Timer(READY_WITHIN_S, node.kill)
-    overdue.start()
+    watchdog = threading.Timer(STARTUP_TIMEOUT_S, node.kill)
+    watchdog.start_node()
     for line in node.stdout:
-        found = re.match(r"ready name=\S+ node=(\S+) http=(\S+) model=(\S+)", line)
-        if found:
-            overdue.cancel()
-            return node, f"http://{found.group(2)}/v1", found.group(3), found.group(1)
-    raise SystemExit(f"the node was not ready within {READY_WITHIN_S} s")
+        if line.startswith("ready "):
+            watchdog.cancel()
+            return node, dict(re.findall(r"(\w+)=(\S+)", line))
+    raise SystemExit(f"the node was not ready within {STARTUP_TIMEOUT_S} s")
 
 
-def streamed(client, **request):
-    """Text, finish reason and usage of a stream."""
-    text, finish, usage = "", None, None
+def read_stream(client, **request):
+    """Returns the text, finish reason and usage of a streamed chat completion."""
+    text = ""
+    finish = None
+    usage = None
     for chunk in client.chat.completions.create(stream=True, stream_options={"include_usage": True}, **request):
         usage = chunk.usage or usage
         for choice in chunk.choices:
@@ -65,27 +68,39 @@ def streamed(client, **request):
     return text, finish, usage
 
 
-def check_same(client, model):
+def check_streaming_matches_unary(client, model):
     for prompt in PROMPTS:
-        for extra in ({"temperature": 0}, {"temperature": 0.8, "seed": 7, "top_p": 0.9}, {"temperature": 0, "stop": ["\n"]}):
+        for extra in (
+            {"temperature": 0},
+            {"temperature": 0.8, "seed": 7, "top_p": 0.9},
+            {"temperature": 0, "stop": ["\n"]},
+        ):
             request = {"model": model, "messages": [{"role": "user", "content": prompt}], "max_tokens": 40, **extra}
             unary = client.chat.completions.create(**request)
-            text, finish, usage = streamed(client, **request)
+            text, finish, usage = read_stream(client, **request)
             assert text == unary.choices[0].message.content, (prompt, extra, text, unary.choices[0].message.content)
             assert finish == unary.choices[0].finish_reason, (prompt, extra)
             assert usage.completion_tokens == unary.usage.completion_tokens, (prompt, extra)
             assert usage.prompt_tokens == unary.usage.prompt_tokens, (prompt, extra)
 
 
-def check_rest(client, model):
+def check_models_logprobs_and_completions(client, model):
     assert model in [entry.id for entry in client.models.list()]
-    many = client.chat.completions.create(
-        model=model, messages=[{"role": "user", "content": "Say a word."}], n=3, max_tokens=8, seed=1, logprobs=True, top_logprobs=2
+    response = client.chat.completions.create(
+        model=model,
+        messages=[{"role": "user", "content": "Pick a word."}],
+        n=3,
+        max_tokens=8,
+        seed=1,
+        logprobs=True,
+        top_logprobs=2,
     )
-    assert [choice.index for choice in many.choices] == [0, 1, 2]
-    assert all(len(token.top_logprobs) == 2 for choice in many.choices for token in choice.logprobs.content)
+    assert [choice.index for choice in response.choices] == [0, 1, 2]
+    assert all(len(token.top_logprobs) == 2 for choice in response.choices for token in choice.logprobs.content)
     legacy = client.completions.create(model=model, prompt="Once upon a time", max_tokens=12, temperature=0)
-    chunks = client.completions.create(model=model, prompt="Once upon a time", max_tokens=12, temperature=0, stream=True)
+    chunks = client.completions.create(
+        model=model, prompt="Once upon a time", max_tokens=12, temperature=0, stream=True
+    )
     assert "".join(chunk.choices[0].text for chunk in chunks if chunk.choices) == legacy.choices[0].text
 
 
@@ -103,66 +118,77 @@ SCHEMA = {
 }
 
 
-def check_form(client, model):
-    """Answers to a schema as pydantic writes it, streaming and not, and the other forms."""
+def check_structured_output(client, model):
+    """Checks a Pydantic-style JSON schema (streaming and unary), choice and regex constraints."""
     request = {"model": model, "messages": [{"role": "user", "content": "Describe a book."}], "max_tokens": 300}
-    schema = {"type": "json_schema", "json_schema": {"name": "Book", "schema": SCHEMA, "strict": True}}
+    schema = {"type": "json_schema", "json_schema": {"name": "Publication", "schema": SCHEMA, "strict": True}}
     for seed in range(5):
         reply = client.chat.completions.create(response_format=schema, seed=seed, n=2, **request)
         for choice in reply.choices:
-            book = json.loads(choice.message.content)
-            assert choice.finish_reason == "stop" and list(book) == SCHEMA["required"], book
-            assert 1 <= book["pages"] <= 2000 and set(book["genres"]) <= {"novel", "poetry", "essay"}, book
-        text, finish, _ = streamed(client, response_format=schema, seed=seed, **request)
+            publication = json.loads(choice.message.content)
+            assert choice.finish_reason == "stop" and list(publication) == SCHEMA["required"], publication
+            assert 1 <= publication["pages"] <= 2000 and set(publication["genres"]) <= {"novel", "poetry", "essay"}, (
+                publication
+            )
+        text, finish, _ = read_stream(client, response_format=schema, seed=seed, **request)
         assert (text, finish) == (reply.choices[0].message.content, "stop"), (text, reply.choices[0])
-    form = {"guided_choice": ["yes", "no"]}
-    reply = client.chat.completions.create(extra_body=form, **request)
-    assert reply.choices[0].message.content in form["guided_choice"], reply
-    form = {"structured_outputs": {"regex": "[0-9]{4}-[0-9]{2}"}}
-    reply = client.completions.create(model=model, prompt="It happened in", max_tokens=20, extra_body=form)
+    constraint = {"guided_choice": ["yes", "no"]}
+    reply = client.chat.completions.create(extra_body=constraint, **request)
+    assert reply.choices[0].message.content in constraint["guided_choice"], reply
+    constraint = {"structured_outputs": {"regex": "[0-9]{4}-[0-9]{2}"}}
+    reply = client.completions.create(model=model, prompt="It happened in", max_tokens=20, extra_body=constraint)
     assert re.fullmatch("[0-9]{4}-[0-9]{2}", reply.choices[0].text), reply
-    wrong = {"type": "json_schema", "json_schema": {"name": "Book", "schema": {"type": "book"}}}
+    invalid = {"type": "json_schema", "json_schema": {"name": "Publication", "schema": {"type": "publication"}}}
     try:
-        client.chat.completions.create(response_format=wrong, **request)
+        client.chat.completions.create(response_format=invalid, **request)
     except openai.BadRequestError as error:
-        assert error.body["param"] == "response_format.json_schema.schema" and "book" in error.body["message"], error
+        assert error.body["param"] == "response_format.json_schema.schema" and "publication" in error.body["message"], (
+            error
+        )
     else:
-        raise AssertionError("a schema that says nothing was not refused")
+        raise AssertionError("an invalid schema was accepted")
 
 
 def check_errors(client, model):
     message = [{"role": "user", "content": "x"}]
-    for request, kind in (
+    for request, error_type in (
         ({"model": "no-such-model", "messages": message}, openai.NotFoundError),
         ({"model": model, "messages": []}, openai.BadRequestError),
         ({"model": model, "messages": message, "temperature": 9}, openai.BadRequestError),
     ):
         try:
             client.chat.completions.create(**request)
-        except kind as error:
+        except error_type as error:
             assert error.body["message"], error
         else:
-            raise AssertionError(f"{request} was not refused")
+            raise AssertionError(f"{request} was accepted")
 
 
-END = "#END"
+STOP = "#STOP"
 
 
-def say(text):
-    """The fault that makes a simulated engine say this, which is then cut by length unless END stops it. Its vocabulary has a
-    token a byte, the visible ones first."""
-    visible = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
-    order = visible + [byte for byte in range(0x100) if byte not in visible]
-    return "say=" + ",".join(str(order.index(byte)) for byte in (text + END).encode())
+def scripted_output(text):
+    """Returns the fault that makes the simulated engine generate `text` followed by the stop string.
+
+    The simulated vocabulary has one token per byte, with the printable bytes first.
+    """
+    printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
+    order = printable + [byte for byte in range(0x100) if byte not in printable]
+    return "say=" + ",".join(str(order.index(byte)) for byte in (text + STOP).encode())
 
 
-def check_tools(client, model, command):
-    """A tool call, its result, and the answer to that; whole and as the SDK puts a stream together."""
-    request = {"model": model, "tools": TOOLS, "stop": END, "messages": [{"role": "user", "content": "Does it rain in Köln?"}]}
-    whole = client.chat.completions.create(**request)
+def check_tools(client, model, inject_fault):
+    """Checks a tool call round trip, both unary and accumulated from a stream by the SDK."""
+    request = {
+        "model": model,
+        "tools": TOOLS,
+        "stop": STOP,
+        "messages": [{"role": "user", "content": "Does it rain in Köln?"}],
+    }
+    unary = client.chat.completions.create(**request)
     with client.chat.completions.stream(**request) as stream:
-        joined = stream.get_final_completion()
-    for completion in (whole, joined):
+        accumulated = stream.get_final_completion()
+    for completion in (unary, accumulated):
         choice = completion.choices[0]
         assert choice.finish_reason == "tool_calls", choice
         assert choice.message.content == "I look.", choice
@@ -170,45 +196,54 @@ def check_tools(client, model, command):
         (call,) = choice.message.tool_calls
         assert (call.type, call.function.name) == ("function", "weather"), call
         assert json.loads(call.function.arguments) == {"city": "Köln"}, call
-    assert whole.usage.completion_tokens_details.reasoning_tokens == len("<think>They ask.</think>")
-    command(say("It rains."))
-    call = whole.choices[0].message.tool_calls[0]
-    request["messages"] += [whole.choices[0].message, {"role": "tool", "tool_call_id": call.id, "content": "rain"}]
-    answer = client.chat.completions.create(**request).choices[0]
-    assert (answer.message.content, answer.finish_reason) == ("It rains.", "stop"), answer
-    assert streamed(client, **request)[:2] == ("It rains.", "stop")
+    assert unary.usage.completion_tokens_details.reasoning_tokens == len("<think>They ask.</think>")
+    inject_fault(scripted_output("It rains."))
+    call = unary.choices[0].message.tool_calls[0]
+    request["messages"] += [unary.choices[0].message, {"role": "tool", "tool_call_id": call.id, "content": "rain"}]
+    reply = client.chat.completions.create(**request).choices[0]
+    assert (reply.message.content, reply.finish_reason) == ("It rains.", "stop"), reply
+    assert read_stream(client, **request)[:2] == ("It rains.", "stop")
 
 
-def run(binary, args, checks):
-    """Starts a node, hands a client, the model's name and a way to command its engine to `checks`, and ends the node."""
-    with tempfile.TemporaryDirectory() as folder:
-        node, url, name, address = start(binary, folder, *args)
+def run_checks(binary, args, checks):
+    """Starts a node, calls `checks(client, model, inject_fault)` and verifies a clean shutdown."""
+    with tempfile.TemporaryDirectory() as data_dir:
+        node, ready = start_node(binary, data_dir, *args)
 
-        def command(fault):
-            key = os.path.join(folder, "cluster.key")
-            verb = [binary, "fault", "sdk/0", fault, "--node", address, "--key-file", key]
-            subprocess.run(verb, check=True, stdout=subprocess.DEVNULL, timeout=60)
+        def inject_fault(fault):
+            key = os.path.join(data_dir, "cluster.key")
+            command = [binary, "fault", "sdk/0", fault, "--node", ready["node"], "--key-file", key]
+            subprocess.run_checks(command, check=True, stdout=subprocess.DEVNULL, timeout=60)
 
         try:
-            checks(openai.OpenAI(base_url=url, api_key="none", max_retries=0, timeout=60), name, command)
+            client = openai.OpenAI(base_url=f"http://{ready['http']}/v1", api_key="none", max_retries=0, timeout=60)
+            checks(client, ready["model"], inject_fault)
         finally:
             node.send_signal(signal.SIGTERM)
             code = node.wait(timeout=60)
-        assert code == 0, f"the node ended with {code}"
+        assert code == 0, f"the node exited with {code}"
 
 
 def main():
-    binary, model = sys.argv[1:3]
+    if len(sys.argv) != 3:
+        sys.exit(__doc__)
+    binary = sys.argv[1]
+    model = sys.argv[2]
 
     def check_model(client, name, _):
-        check_same(client, name)
-        check_rest(client, name)
-        check_form(client, name)
+        check_streaming_matches_unary(client, name)
+        check_models_logprobs_and_completions(client, name)
+        check_structured_output(client, name)
         check_errors(client, name)
 
-    run(binary, ["--model", model], check_model)
-    run(binary, ["--engine", "simulated", "--fault", say(CALL), "--reasoning-parser", "qwen3"], check_tools)
-    print("openai SDK: streaming and unary agree, answers keep to schemas, tools make a round trip, errors are typed")
+    run_checks(binary, ["--model", model], check_model)
+    run_checks(
+        binary,
+        ["--engine", "simulated", "--fault", scripted_output(TOOL_CALL_OUTPUT), "--reasoning-parser", "qwen3"],
+        check_tools,
+    )
+    print("OpenAI SDK: all checks passed")
 
 
-main()
+if __name__ == "__main__":
+    main()

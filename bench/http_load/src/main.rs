@@ -1,8 +1,8 @@
 //! The two ends of a gateway that is measured: who asks it, and the servers that stand behind it.
 //!
-//! `http-load ask ADDRESS [FLAGS]` | `http-load answer ADDRESS [--step-ms N]`
+//! `http-load load ADDRESS [FLAGS]` | `http-load serve ADDRESS [--step-ms N]`
 //!
-//! `ask` prints one line of JSON. `bench/gateways.py` runs both beside gateways and reads what those cost.
+//! `load` prints one line of JSON. `bench/gateways.py` runs both beside gateways and reads what those cost.
 //! Everything runs on one thread, so that the core beside the gateway is enough for it.
 #![forbid(unsafe_code)]
 
@@ -20,9 +20,9 @@ fn main() -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let address = words.get(1).ok_or("an address is missing: HOST:PORT")?.parse()?;
     match words[0].as_str() {
-        "ask" => runtime.block_on(load_generator::ask(address, &load_generator::Plan::read(&words)?)),
-        "answer" => runtime.block_on(mock_server::serve(address, flag(&words, "--step-ms", 0)?)),
-        _ => Err("http-load ask|answer ADDRESS".into()),
+        "load" => runtime.block_on(load_generator::ask(address, &load_generator::Plan::read(&words)?)),
+        "serve" => runtime.block_on(mock_server::serve(address, flag(&words, "--step-ms", 0)?)),
+        _ => Err("http-load load|serve ADDRESS".into()),
     }
 }
 

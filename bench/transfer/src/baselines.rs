@@ -1,6 +1,6 @@
 //! What the machine can do without any of this: memcpy within a process, and a bare TCP connection over loopback.
 //!
-//! Called by `transfer limits`. The copies run between two shared mappings, as the transports' regions are, and between
+//! Called by `transfer baselines`. The copies run between two shared mappings, as the transports' regions are, and between
 //! two private ones. No checksums.
 
 use std::io::IoSlice;
@@ -41,7 +41,7 @@ pub(crate) fn measure() -> Result<(), Failure> {
     drop(private);
     let (mut child, address) = spawn("serve-bare")?;
     let outcome = LOADS.into_iter().try_for_each(|load| {
-        println!("{}", line("bare tcp", "pull", load, &pulls(address.trim(), load)?));
+        println!("{}", line("raw tcp", "pull", load, &pulls(address.trim(), load)?));
         Ok(())
     });
     child.kill()?;

@@ -51,7 +51,7 @@ pub(crate) fn measure(runs: usize) -> Result<(), Failure> {
                     let way = kind.to_string();
                     println!(
                         "{}",
-                        json!({"way": way, "direction": word, "fault": name, "ms": ms, "outcomes": outcomes})
+                        json!({"transport": way, "direction": word, "fault": name, "ms": ms, "outcomes": outcomes})
                     );
                 }
             }
@@ -137,7 +137,7 @@ pub(crate) fn idle(seconds: u64) -> Result<(), Failure> {
         let after = (busy(own)?, busy(peer.id())?);
         let share = |before: u64, after: u64| (after - before) as f64 / (seconds as f64 * 1e9);
         let (ours, theirs) = (share(before.0, after.0), share(before.1, after.1));
-        println!("{}", json!({"way": kind.to_string(), "idle": {"initiator": ours, "owner": theirs}}));
+        println!("{}", json!({"transport": kind.to_string(), "idle": {"initiator": ours, "owner": theirs}}));
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! What it costs to move KV blocks between two processes: every transport, and the machine's own limits.
 //!
-//! `transfer ours [mem|shm|ucx|tcp ...]` | `transfer limits` | `transfer faults [RUNS]` | `transfer idle [SECONDS]`
+//! `transfer transports [mem|shm|ucx|tcp ...]` | `transfer baselines` | `transfer faults [RUNS]` | `transfer idle [SECONDS]`
 //!
 //! Prints one line of JSON for each measurement; `bench/peers/compare_transfer.py` runs it beside other libraries and makes the
 //! table.
@@ -18,12 +18,12 @@ fn main() -> Result<(), Failure> {
     let words: Vec<String> = std::env::args().skip(1).collect();
     let number = |usual| words.get(1).map_or(Ok(usual), |word| word.parse::<usize>());
     match words.first().map(String::as_str) {
-        Some("ours") => transports::measure(&words[1..]),
-        Some("limits") => baselines::measure(),
+        Some("transports") => transports::measure(&words[1..]),
+        Some("baselines") => baselines::measure(),
         Some("faults") => faults::measure(number(10)?),
         Some("idle") => faults::idle(number(10)? as u64),
         Some("serve") => peer::serve(),
         Some("serve-bare") => baselines::serve(),
-        _ => Err("transfer ours|limits|faults|idle".into()),
+        _ => Err("transfer transports|baselines|faults|idle".into()),
     }
 }

@@ -1,6 +1,6 @@
 //! The transports of this project, each with checksums, both ways.
 //!
-//! Called by `transfer ours`. A transport that this machine or the other process has not is left out, so a new one
+//! Called by `transfer transports`. A transport that this machine or the other process has not is left out, so a new one
 //! appears by itself.
 
 use std::sync::Arc;

@@ -70,5 +70,5 @@ impl Chance {
 pub(crate) fn line(way: &str, direction: &str, load: Load, took: &[Duration]) -> String {
     let ms: Vec<f64> = took.iter().map(|took| took.as_secs_f64() * 1e3).collect();
     let bytes = load.page * load.pages;
-    json!({"way": way, "direction": direction, "load": load.name, "bytes": bytes, "ms": ms}).to_string()
+    json!({"transport": way, "direction": direction, "load": load.name, "bytes": bytes, "ms": ms}).to_string()
 }

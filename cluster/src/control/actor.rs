@@ -55,7 +55,7 @@ const SWEEP_EVERY: Duration = Duration::from_millis(500);
 /// Makes a connected stream to a node at an address.
 pub type Dial = Arc<dyn Fn(NodeId, SocketAddr) -> BoxFuture<'static, io::Result<SessionStream>> + Send + Sync>;
 
-/// How to start the Sessions actor behind `handle`. `cookie` guards against mis-wiring; the streams guard themselves.
+/// How to start the Sessions actor behind `handle`. `cookie` guards against misconfiguration; the streams guard themselves.
 #[must_use]
 pub fn sessions_child(handle: &SessionsHandle, cookie: String, dial: Dial) -> ChildSpec {
     let sessions = handle.clone();

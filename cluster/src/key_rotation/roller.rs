@@ -123,7 +123,7 @@ impl KeyRoller {
         let next = step.apply(&self.0.keys.ring(), &others)?;
         step.check(&others)?;
         let (key, before) = (step.key(), self.ring());
-        let befores: BTreeMap<NodeId, RingView> =
+        let previous_views: BTreeMap<NodeId, RingView> =
             others.iter().filter_map(|other| Some((other.node.clone(), other.after.clone()?))).collect();
         let not_kept = match next {
             Some(_) => self.change(step, others).await?.kept.err().map(|error| error.to_string()),
@@ -133,7 +133,7 @@ impl KeyRoller {
         let others = self.ask_others(true).await;
         let others = others.into_iter().map(|other| {
             // An answer may come with the second try, from a node that has taken the ring with the first.
-            let before = befores.get(&other.node).cloned().or(other.before);
+            let before = previous_views.get(&other.node).cloned().or(other.before);
             match (before, other.after) {
                 (Some(before), Some(after)) => outcome(other.node, &wanted, (before, after), other.fault),
                 (before, after) => NodeRing { node: other.node, before, after, fault: other.fault },

@@ -85,7 +85,7 @@ impl Start {
         let handlers = start_handlers(&root).await?;
         let setup = self.link_setup(&endpoints, &handlers, (&directory, &membership), &sessions);
         let links = LinkLayer::start(&root, setup).await?;
-        // It only guards against mis-wiring: TLS has authenticated both ends before, under keys that may be rolled.
+        // It only guards against misconfiguration: TLS has authenticated both ends before, under keys that may be rolled.
         root.add(sessions_child(&sessions, CLUSTER.to_owned(), self.session_dial())).await?;
         root.add(control_child(&sessions)).await?;
         let view = view_watch();

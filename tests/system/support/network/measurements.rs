@@ -24,7 +24,7 @@ pub(crate) fn target(name: &str, seen: f64, at_most: f64) {
 fn check(name: &str, seen: f64, at_most: f64, limit: f64) {
     eprintln!("figure: {name}: {seen:.2} (target {at_most})");
     if let Some(path) = std::env::var_os("STARLING_FIGURES") {
-        let line = serde_json::json!({"name": name, "seen": seen, "target": at_most, "ok": seen <= at_most});
+        let line = serde_json::json!({"name": name, "value": seen, "target": at_most, "ok": seen <= at_most});
         append(path, &line.to_string());
         return;
     }

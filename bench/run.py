@@ -1,0 +1,111 @@
+#!/usr/bin/env python3
+"""Usage: bench/run.py [--no-build] NAME [ARGUMENTS...]
+
+Builds a benchmark in release mode and runs it. Results are recorded in bench/RESULTS.md.
+"""
+
+import os
+import subprocess
+import sys
+from typing import NamedTuple
+
+from harness import PEERS_TARGET, RELEASE, ROOT
+
+# Binaries that are built in workspaces of their own under bench/peers.
+PEER_CRATES = {"dynamo-index"}
+
+
+class Benchmark(NamedTuple):
+    description: str
+    command: list
+    binaries: tuple
+
+
+def script(description, module, *binaries):
+    return Benchmark(description, [sys.executable, "-m", module], binaries)
+
+
+def serving(description, module):
+    return script(description, f"serving.{module}", "starling")
+
+
+def native(description, binary, *arguments):
+    return Benchmark(description, [str(RELEASE / binary), *arguments], (binary,))
+
+
+GROUPS = {
+    "Serving": {
+        "gateways": script("gateway throughput, latency and CPU cost", "gateways", "starling", "http-load"),
+        "smoke": serving("startup, prefix caching, determinism and worker failure", "smoke"),
+        "noisy-neighbor": serving("tenant isolation under abusive workloads", "noisy_neighbor"),
+        "disagg-latency": serving("TTFT and ITL of disaggregated serving", "disagg_latency"),
+        "disagg-failover": serving("loss of the prefill worker", "disagg_failover"),
+        "migration": serving("pause during live migration", "migration"),
+        "peer-kv-pull": serving("TTFT with KV blocks pulled from a peer", "peer_kv_pull"),
+        "disk-offload": serving("TTFT with KV blocks restored from disk", "disk_offload"),
+        "output-equivalence": serving("identical output on every KV transfer path", "output_equivalence"),
+        "remote-engine": serving("Starling in front of vLLM or llama.cpp", "remote_engine"),
+        "network-faults": serving("recovery from partitions, freezes and packet loss (root)", "network_faults"),
+    },
+    "Microbenchmarks": {
+        "engine": native("prefill and decode throughput of the CPU engine", "microbench", "engine"),
+        "accuracy": native("greedy outputs against the f32 reference", "microbench", "accuracy"),
+        "selection": native("worker selection latency", "microbench", "selection"),
+        "links": native("node-to-node streams against raw TCP", "microbench", "links"),
+        "index": native("prefix index throughput and memory", "prefix-index"),
+        "transfer": native("KV transfer bandwidth and failure detection", "transfer"),
+        "gpu": native("KV copies in GPU memory", "starling-gpu-check"),
+    },
+    "Simulations": {
+        "replay": native("routing policies on a request trace", "starling", "bench", "replay"),
+        "membership": native("membership and discovery with up to 10,000 nodes", "membership-sim"),
+    },
+    "Comparisons": {
+        "compare-engine": script("CPU engine against llama.cpp", "peers.compare_engine", "microbench"),
+        "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),
+        "compare-selection": script(
+            "selection against Dynamo", "peers.compare_selection", "microbench", "dynamo-index"
+        ),
+        "compare-transfer": script("KV transfer against UCX, NIXL and Mooncake", "peers.compare_transfer", "transfer"),
+        "llama-cpp": script("llama.cpp throughput or greedy outputs", "peers.llama_cpp"),
+    },
+    "Tools": {
+        "to-gguf": script("convert a Hugging Face model to GGUF", "tools.to_gguf"),
+        "golden-outputs": script("regenerate the reference greedy outputs", "tools.golden_outputs"),
+        "golden-tokens": script("regenerate the reference token IDs", "tools.golden_tokens"),
+    },
+}
+
+
+def build(binary):
+    if binary in PEER_CRATES:
+        flags = ["--manifest-path", ROOT / "bench/peers" / binary / "Cargo.toml", "--target-dir", PEERS_TARGET]
+    else:
+        flags = ["--manifest-path", ROOT / "Cargo.toml", "--workspace", "--bin", binary]
+    if subprocess.call(["cargo", "build", "--release", "--locked", *flags]):
+        sys.exit(f"failed to build {binary}")
+
+
+def main():
+    arguments = [argument for argument in sys.argv[1:] if argument != "--no-build"]
+    if not arguments or arguments[0] in ("-h", "--help"):
+        print(__doc__, end="")
+        for title, group in GROUPS.items():
+            print(f"\n{title}:")
+            for name, benchmark in group.items():
+                print(f"  {name:20}{benchmark.description}")
+        return
+    name = arguments.pop(0)
+    benchmark = next((group[name] for group in GROUPS.values() if name in group), None)
+    if benchmark is None:
+        sys.exit(f"unknown benchmark {name!r}; run bench/run.py for the list")
+    script_help = benchmark.command[0] == sys.executable and {"-h", "--help"} & set(arguments)
+    if "--no-build" not in sys.argv and not script_help:
+        for binary in benchmark.binaries:
+            build(binary)
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(ROOT / "bench"), os.environ.get("PYTHONPATH")]))
+    os.execv(benchmark.command[0], benchmark.command + arguments)
+
+
+if __name__ == "__main__":
+    main()
