@@ -11,7 +11,7 @@ use starling_ids::BlockHash;
 use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
-use crate::index::Tier;
+use crate::tier::Tier;
 
 /// One change of a worker's sets of blocks: of those ready on its device, or of those on a tier below it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

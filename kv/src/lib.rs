@@ -2,6 +2,7 @@
 //!
 //! What decides is pure: no I/O, no clock, no threads. A file that acts says so in its first line (`Shell:`).
 
+mod tier;
 pub mod engine_events;
 pub mod events;
 pub mod hash;

@@ -14,7 +14,7 @@ use cudarc::driver::sys;
 use crate::error::CudaError;
 use crate::error::Doing;
 use crate::gpu::Gpu;
-use crate::pages::Place;
+use crate::spans::Place;
 
 /// What kernels may read and write.
 pub(crate) trait Memory {

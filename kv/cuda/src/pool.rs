@@ -7,7 +7,7 @@ use starling_kv::pool::BlockSlot;
 use crate::error::CudaError;
 use crate::gpu::Gpu;
 use crate::memory::DeviceMemory;
-use crate::pages::Span;
+use crate::spans::Span;
 
 /// Blocks of one size in one memory. Block `n` lies at `n * block_bytes`, all its layers together, so that moving a block
 /// between tiers is one page.

@@ -19,7 +19,7 @@ use crate::error::CudaError;
 use crate::error::Doing;
 use crate::gpu::Gpu;
 use crate::memory::Memory;
-use crate::pages::Place;
+use crate::spans::Place;
 
 /// Leases begin and end at multiples of this many bytes, so that no two touch one page of the operating system.
 const LEASE_ALIGN: usize = 4096;

@@ -26,11 +26,11 @@ use crate::fence::Work;
 use crate::gpu::Gpu;
 use crate::memory::DeviceMemory;
 use crate::memory::Memory;
-use crate::pages;
-use crate::pages::GPU_PAGES_MAX;
-use crate::pages::KernelPage;
-use crate::pages::Span;
-use crate::peer::PeerMemory;
+use crate::spans;
+use crate::spans::GPU_PAGES_MAX;
+use crate::spans::KernelPage;
+use crate::spans::Span;
+use crate::ipc::PeerMemory;
 use crate::staging::Lease;
 use crate::staging::Staging;
 
@@ -100,8 +100,8 @@ impl Stream {
     /// the fence.
     pub fn copy(&self, from: End<'_>, to: End<'_>, spans: &[Span]) -> Result<Fence, CudaError> {
         let (from, to) = (from.memory(), to.memory());
-        let list = pages::list(from.place(), to.place(), spans)?;
-        let slices = pages::slices(&list, self.gpu.blocks());
+        let list = spans::list(from.place(), to.place(), spans)?;
+        let slices = spans::slices(&list, self.gpu.blocks());
         self.gpu.bind()?;
         let work = self.work(&[from, to]);
         if !list.is_empty() {
@@ -133,7 +133,7 @@ impl Stream {
     /// The xxh3-64 of each span (`to` is not looked at), the same numbers as [`starling_kv_transport::page_sum`].
     pub fn sums(&self, memory: End<'_>, spans: &[Span]) -> Result<Sums, CudaError> {
         let memory = memory.memory();
-        let list = pages::hashed(memory.place(), spans)?;
+        let list = spans::hashed(memory.place(), spans)?;
         let result = self.lists.lease(list.len() * size_of::<u64>())?;
         let work = self.work(&[memory, &result]);
         if !list.is_empty() {

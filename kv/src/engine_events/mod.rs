@@ -7,42 +7,42 @@
 //! other content could have; what cannot be named (media, an adapter without a name) is left out and counted, as are its children.
 //! Bounds: `blocks_max` engine blocks, beyond which new ones are left out and counted.
 
-mod chain;
-mod feed;
-mod loose;
-mod wire;
-mod words;
+mod hash_chain;
+mod sequencer;
+mod dynamic_value;
+mod decode;
+mod fields;
 
 use std::collections::HashMap;
 
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 
-use self::chain::Before;
-use self::chain::Chain;
-use self::chain::Place;
-use self::chain::grow;
-pub use self::feed::Arrival;
-pub use self::feed::Feed;
-pub use self::feed::HELD_MESSAGES_MAX;
-pub use self::feed::Step;
-pub use self::wire::BLOCK_TOKENS_MAX;
-pub use self::wire::EngineBatch;
-pub use self::wire::EngineEvent;
-pub use self::wire::EngineHash;
-pub use self::wire::PAYLOAD_MAX;
-pub use self::wire::RemovedBlocks;
-pub use self::wire::StoredBlocks;
-pub use self::wire::Unnameable;
-pub use self::wire::WireError;
-pub use self::wire::decode;
-use self::words::is_named;
-use self::words::salt;
-use self::words::tier;
+use hash_chain::Before;
+use hash_chain::Chain;
+use hash_chain::Place;
+use hash_chain::grow;
+pub use sequencer::Arrival;
+pub use sequencer::Feed;
+pub use sequencer::HELD_MESSAGES_MAX;
+pub use sequencer::Step;
+pub use decode::BLOCK_TOKENS_MAX;
+pub use decode::EngineBatch;
+pub use decode::EngineEvent;
+pub use decode::EngineHash;
+pub use decode::PAYLOAD_MAX;
+pub use decode::RemovedBlocks;
+pub use decode::StoredBlocks;
+pub use decode::Unnameable;
+pub use decode::WireError;
+pub use decode::decode;
+use fields::is_named;
+use fields::salt;
+use fields::tier;
 use crate::events::KvEvent;
 use crate::hash::HashKeyed;
 use crate::hash::HashSeed;
-use crate::index::Tier;
+use crate::tier::Tier;
 
 /// Tiers in [`Tier::ALL`].
 const TIERS: usize = Tier::ALL.len();

@@ -93,7 +93,7 @@ proptest! {
     fn sixteen_tokens_hash_as_the_general_function_says(before: u128, tokens in prop::array::uniform16(any::<u32>())) {
         let mut bytes = before.to_le_bytes().to_vec();
         tokens.iter().for_each(|token| bytes.extend_from_slice(&token.to_le_bytes()));
-        prop_assert_eq!(sixteen::hash(before, &tokens), XxHash3_128::oneshot(&bytes));
+        prop_assert_eq!(block16::hash(before, &tokens), XxHash3_128::oneshot(&bytes));
     }
 
     #[test]

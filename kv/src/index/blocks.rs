@@ -13,9 +13,9 @@ use super::page::Place;
 use super::page::ones;
 use super::page::split;
 use super::prefetch::prefetch;
-use super::table::Hashes;
-use super::table::Print;
-use super::table::Table;
+use super::hash_table::Hashes;
+use super::hash_table::Print;
+use super::hash_table::Table;
 
 /// Blocks that are worked on together, a microsecond or less; the table entries of the next ones are on their way to the cache
 /// meanwhile: about as many as a processor waits for. A reader that waits gets in when these are done.

@@ -13,18 +13,18 @@
 //! Events are believed to be chains, as their contract says: a worker that sends others can spoil the depths of those chains.
 
 mod blocks;
-mod lock;
+mod spin_lock;
 mod page;
-mod place;
+mod overlap;
 mod prefetch;
-mod registry;
+mod worker_registry;
 mod shard;
-mod sync;
-mod table;
+mod update;
+mod hash_table;
 #[cfg(test)]
 mod tests;
-mod upkeep;
-mod walk;
+mod compaction;
+mod lookup;
 
 use std::sync::OnceLock;
 use std::sync::PoisonError;
@@ -42,19 +42,19 @@ use thiserror::Error;
 use crate::events::KvEvent;
 use crate::hash::BucketDigests;
 use crate::hash::SetDigest;
-use lock::ShortLock;
-pub use place::Cache;
-pub use place::Holder;
-pub use place::Match;
-pub use place::Overlap;
-pub use place::Tier;
-use registry::Registry;
+use spin_lock::ShortLock;
+pub use overlap::Cache;
+pub use overlap::Holder;
+pub use overlap::Match;
+pub use overlap::Overlap;
+pub use crate::tier::Tier;
+use worker_registry::Registry;
 use shard::LANES;
 use shard::Retired;
 use shard::Shard;
 use shard::Target;
-pub use sync::Bucket;
-use table::Print;
+pub use update::Bucket;
+use hash_table::Print;
 
 /// Shards at most.
 const SHARDS_MAX: usize = 1024;
@@ -204,13 +204,13 @@ impl PrefixIndex {
             }
             KvEvent::RemovedBelow { tier, blocks } => {
                 let holder = self.holder(id, given, cache.rank)?;
-                self.remove(holder, *tier, blocks).map_err(|Retired| sync::unknown(id))
+                self.remove(holder, *tier, blocks).map_err(|Retired| update::unknown(id))
             }
             KvEvent::ClearedBelow { tier } => self.apply_in(id, given, below(*tier), &KvEvent::Cleared),
             KvEvent::Stored { parent, blocks } => self.apply_stored(id, given, cache, (*parent, blocks)),
             KvEvent::Removed { blocks } => {
                 let holder = self.holder(id, given, cache.rank)?;
-                self.remove(holder, cache.tier, blocks).map_err(|Retired| sync::unknown(id))
+                self.remove(holder, cache.tier, blocks).map_err(|Retired| update::unknown(id))
             }
             KvEvent::Cleared => Ok(Applied { added: 0, unchanged: 0, ..self.reset_in(id, given, cache, &[])? }),
         }
@@ -224,7 +224,7 @@ impl PrefixIndex {
         (parent, blocks): (Option<BlockHash>, &[BlockHash]),
     ) -> Result<Applied, IndexError> {
         let holder = self.holder(id, given, cache.rank)?;
-        let mut applied = self.store(holder, cache.tier, parent, blocks).map_err(|Retired| sync::unknown(id))?;
+        let mut applied = self.store(holder, cache.tier, parent, blocks).map_err(|Retired| update::unknown(id))?;
         applied.evicted = self.enforce_limit();
         Ok(applied)
     }
@@ -245,7 +245,7 @@ impl PrefixIndex {
                 let base = (some * TOGETHER + at) * LANES;
                 shard.walk(chain, u64::MAX, |lane, share| {
                     let holder = Holder { lane: (base + lane) as u32, generation: shard.generations[lane] };
-                    let walk::Share { device, reach, host, disk } = share;
+                    let lookup::Share { device, reach, host, disk } = share;
                     overlaps.push(Overlap { holder, device, reach, host, disk });
                 });
             }
@@ -272,7 +272,7 @@ impl PrefixIndex {
             depths.then_with(|| one.worker.cmp(&other.worker)).then(one.rank.cmp(&other.rank))
         });
         found.truncate(best);
-        let full = |(overlap, name): (Overlap, &registry::Name)| Match {
+        let full = |(overlap, name): (Overlap, &worker_registry::Name)| Match {
             worker: name.worker.clone(),
             incarnation: name.incarnation,
             rank: name.rank,

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use starling_ids::BlockHash;
 
-use super::place::Tier;
+use crate::tier::Tier;
 use super::prefetch::prefetch;
 
 /// Blocks in a page.

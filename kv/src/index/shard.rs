@@ -15,9 +15,9 @@ use super::page::Place;
 use super::page::SEGMENT;
 use super::page::ones;
 use super::page::split;
-use super::place::Tier;
-use super::table::Print;
-use super::table::Table;
+use crate::tier::Tier;
+use super::hash_table::Print;
+use super::hash_table::Table;
 use crate::hash::BucketDigests;
 
 /// Blocks written in one section at most, when nobody waits for its end.

@@ -24,15 +24,15 @@ use starling_ids::BlockHash;
 use thiserror::Error;
 
 use super::TierShape;
-use super::page::PAGE;
-use super::page::PageBuffer;
-use super::record::LINE;
-use super::record::Line;
-use super::record::first_line;
-use super::record::place_bytes;
-use super::record::replay;
-use super::record::settle;
-use super::shelf::Stored;
+use super::aligned_buffer::PAGE;
+use super::aligned_buffer::PageBuffer;
+use super::disk_format::LINE;
+use super::disk_format::Line;
+use super::disk_format::first_line;
+use super::disk_format::place_bytes;
+use super::disk_format::replay;
+use super::disk_format::settle;
+use super::tier_slots::Stored;
 
 /// Lines beyond twice the needed ones before the index is written anew.
 const SLACK_LINES: usize = 4_096;

@@ -9,14 +9,14 @@
 //!
 //! Tiers are inclusive: a block that comes back stays below, so that it need not be written again when it leaves.
 
-mod book;
+mod manager;
 mod disk;
-mod forecast;
-mod page;
+mod cost_model;
+mod aligned_buffer;
 mod reader;
-mod record;
-mod shelf;
-mod sketch;
+mod disk_format;
+mod tier_slots;
+mod frequency_sketch;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -29,18 +29,18 @@ use serde::Serialize;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 
-pub use book::LEAVING_BYTES;
+pub use manager::LEAVING_BYTES;
 pub use disk::BlockFile;
 pub use disk::DiskError;
-pub use forecast::Worth;
-pub use page::PAGE;
-pub use page::PageBuffer;
+pub use cost_model::Worth;
+pub use aligned_buffer::PAGE;
+pub use aligned_buffer::PageBuffer;
 pub use reader::Reading;
 pub use reader::TierReader;
 pub use store::Tiers;
 
 use crate::hash::HashSeed;
-use crate::index::Tier;
+use crate::tier::Tier;
 
 /// What the blocks of a store are; two stores of different shapes share nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use super::Ticket;
 use super::TierBlock;
 use super::store::GUESTS;
 use super::store::Shared;
-use crate::index::Tier;
+use crate::tier::Tier;
 
 /// Blocks that are read ahead of the one that is waited for.
 const AHEAD: usize = 8;

@@ -10,10 +10,10 @@
 //! its first reader after the one that filled it, one more each time that their number has doubled, three at most. So a
 //! flood of prompts that never come back does not push out what does, and what was popular once does not stay for ever.
 
-mod adopt;
-mod evict;
-mod returns;
-mod state;
+mod import;
+mod eviction;
+mod release_queue;
+mod block_state;
 /// What threads meet at, by one name each: a test puts others in their place.
 mod sync {
     pub(super) use std::sync::Mutex;
@@ -31,18 +31,18 @@ use std::collections::HashMap;
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 
-pub use adopt::Adopted;
-pub use adopt::Refused;
-pub use evict::Evicted;
-pub use returns::ReturnBin;
-pub use state::BlockCounts;
-pub use state::BlockSlot;
-pub use state::BlockState;
+pub use import::Adopted;
+pub use import::Refused;
+pub use eviction::Evicted;
+pub use release_queue::ReturnBin;
+pub use block_state::BlockCounts;
+pub use block_state::BlockSlot;
+pub use block_state::BlockState;
 
 use crate::events::KvEvent;
 use crate::hash::HashKeyed;
 use crate::hash::SetDigest;
-use state::Change;
+use block_state::Change;
 
 /// What a full block is: its hash, the block before it, its tokens.
 #[derive(Debug, Clone, Copy)]

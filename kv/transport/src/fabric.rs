@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::Transport;
 use crate::batch::RegionId;
-use crate::choice;
+use crate::selection;
 use crate::descriptor::Descriptor;
 use crate::descriptor::HostId;
 use crate::descriptor::TransportKind;
@@ -20,9 +20,9 @@ use crate::error::TransferError;
 use crate::grant::GrantToken;
 use crate::grant::Grants;
 use crate::host::Host;
-use crate::mem::Mem;
+use crate::in_process::Mem;
 use crate::region::Region;
-use crate::serve;
+use crate::server;
 use crate::session::Session;
 use crate::shm::Shm;
 use crate::sockets;
@@ -95,7 +95,7 @@ impl Fabric {
         if let Some(listener) = &tcp {
             listener.set_nonblocking(true)?;
         }
-        let advertised = tcp.as_ref().and_then(|listener| serve::advertised(listener, config.advertise));
+        let advertised = tcp.as_ref().and_then(|listener| server::advertised(listener, config.advertise));
         let (mut lanes, mut ucx) = (None, Err("not asked for".to_owned()));
         if let Some(control) = advertised.filter(|_| wants(TransportKind::Ucx)) {
             ucx = match Ucx::start(&host, &config.ucx, control, &machine) {
@@ -112,7 +112,7 @@ impl Fabric {
             transports.push(Box::new(Tcp { advertised }));
         }
         let listens = tcp.is_some() || local.is_some();
-        let listener = listens.then(|| serve::start(&host, tcp, local, lanes)).transpose()?;
+        let listener = listens.then(|| server::start(&host, tcp, local, lanes)).transpose()?;
         Ok(Self { host, epoch: config.epoch, machine, transports, ucx, listener })
     }
 
@@ -180,7 +180,7 @@ impl Fabric {
     /// A session over the fastest of the transports that both sides have, measured now. Blocks, at most
     /// [`super::PROBE_LIMIT`] for each transport.
     pub fn choose(&self, peer: &Descriptor) -> Result<Session, TransferError> {
-        choice::choose(self, peer)
+        selection::choose(self, peer)
     }
 }
 

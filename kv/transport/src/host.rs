@@ -27,8 +27,8 @@ use crate::grant::GrantToken;
 use crate::grant::Grants;
 use crate::grant::Use;
 use crate::region::Region;
-use crate::wait::Bounds;
-use crate::wait::Kick;
+use crate::poll::Bounds;
+use crate::poll::Kick;
 
 /// Regions of one host at most.
 pub const REGIONS_MAX: usize = 256;

@@ -22,29 +22,29 @@
 //! grant names if its own code were hostile; `tcp` gives nothing beyond the grant. See each transport.
 
 mod batch;
-mod choice;
+mod selection;
 mod copy;
 mod descriptor;
 mod error;
 mod fabric;
 mod grant;
 mod host;
-mod lane;
-mod mem;
-mod proto;
+mod server_backend;
+mod in_process;
+mod protocol;
 mod range_lock;
 mod region;
-mod serve;
+mod server;
 mod session;
 mod shm;
 mod sockets;
-mod stream;
+mod page_io;
 mod tcp;
 #[cfg(test)]
 mod tests;
 mod transfer;
 mod ucx;
-mod wait;
+mod poll;
 
 use std::fmt;
 
@@ -58,8 +58,8 @@ pub use batch::Page;
 pub use batch::RegionId;
 pub use batch::fold;
 pub use batch::page_sum;
-pub use choice::PROBE_LIMIT;
-pub use choice::Ways;
+pub use selection::PROBE_LIMIT;
+pub use selection::Ways;
 pub use descriptor::Descriptor;
 pub use descriptor::HostId;
 pub use descriptor::Offer;
@@ -76,10 +76,10 @@ pub use grant::Grants;
 pub use host::PROBE;
 pub use host::PROBE_BYTES;
 pub use host::REGIONS_MAX;
-pub use mem::Mem;
+pub use in_process::Mem;
 pub use region::Region;
 pub use region::RegionGuard;
-pub use serve::CONNECTIONS;
+pub use server::CONNECTIONS;
 pub use session::QUEUE;
 pub use session::Session;
 pub use shm::Shm;

@@ -29,8 +29,8 @@ use crate::error::TransferError;
 use crate::transfer::Done;
 use crate::transfer::Progress;
 use crate::transfer::Transfer;
-use crate::wait::Kick;
-use crate::wait::watch;
+use crate::poll::Kick;
+use crate::poll::watch;
 
 /// Batches that wait in one session.
 pub const QUEUE: usize = 64;

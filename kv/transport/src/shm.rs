@@ -29,11 +29,11 @@ use crate::descriptor::Offer;
 use crate::descriptor::TransportKind;
 use crate::error::Refusal;
 use crate::error::TransferError;
-use crate::mem::copy_pages;
-use crate::proto::ANSWER;
-use crate::proto::Op;
-use crate::proto::Request;
-use crate::proto::read_answer;
+use crate::in_process::copy_pages;
+use crate::protocol::ANSWER;
+use crate::protocol::Op;
+use crate::protocol::Request;
+use crate::protocol::read_answer;
 use crate::region::Region;
 use crate::session::Session;
 use crate::session::Wire;
@@ -41,10 +41,10 @@ use crate::sockets;
 use crate::tcp::answered;
 use crate::tcp::request;
 use crate::transfer::Progress;
-use crate::wait::Bounds;
-use crate::wait::hung_up;
-use crate::wait::receive;
-use crate::wait::send;
+use crate::poll::Bounds;
+use crate::poll::hung_up;
+use crate::poll::receive;
+use crate::poll::send;
 
 /// Reaches hosts of this machine and this user.
 #[derive(Debug)]

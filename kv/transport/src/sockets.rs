@@ -29,10 +29,10 @@ use rustix::net::sockopt;
 
 use crate::descriptor::HostId;
 use crate::error::TransferError;
-use crate::proto::ANSWER;
-use crate::wait::Bounds;
-use crate::wait::ready;
-use crate::wait::receive;
+use crate::protocol::ANSWER;
+use crate::poll::Bounds;
+use crate::poll::ready;
+use crate::poll::receive;
 
 /// What the kernel may hold of one connection's bytes; it grants what its own limit allows.
 const BUFFER: usize = 4 << 20;

@@ -19,24 +19,24 @@ use crate::descriptor::Offer;
 use crate::descriptor::TransportKind;
 use crate::error::Refusal;
 use crate::error::TransferError;
-use crate::proto::ANSWER;
-use crate::proto::Op;
-use crate::proto::Request;
-use crate::proto::read_answer;
+use crate::protocol::ANSWER;
+use crate::protocol::Op;
+use crate::protocol::Request;
+use crate::protocol::read_answer;
 use crate::region::Region;
 use crate::session::Session;
 use crate::session::Wire;
 use crate::sockets;
-use crate::stream::Intake;
-use crate::stream::PageList;
-use crate::stream::cut;
-use crate::stream::send_segment;
+use crate::page_io::Intake;
+use crate::page_io::PageList;
+use crate::page_io::cut;
+use crate::page_io::send_segment;
 use crate::transfer::Progress;
-use crate::wait::Bounds;
-use crate::wait::hung_up;
-use crate::wait::readable;
-use crate::wait::receive;
-use crate::wait::send;
+use crate::poll::Bounds;
+use crate::poll::hung_up;
+use crate::poll::readable;
+use crate::poll::receive;
+use crate::poll::send;
 
 /// Reaches hosts that listen.
 #[derive(Debug)]

@@ -20,8 +20,8 @@ use std::time::Duration;
 use std::time::Instant;
 
 use crate::error::TransferError;
-use crate::wait::Kick;
-use crate::wait::watch;
+use crate::poll::Kick;
+use crate::poll::watch;
 
 /// A transfer that succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -197,7 +197,7 @@ impl Future for Reached<'_> {
     }
 }
 
-impl super::wait::Bounds for Progress {
+impl crate::poll::Bounds for Progress {
     fn kick(&self) -> &Kick {
         &self.kick
     }

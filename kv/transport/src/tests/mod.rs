@@ -2,8 +2,8 @@
 
 mod grants;
 mod memory;
-mod peer;
-mod wire;
+mod peer_process;
+mod protocol;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -13,14 +13,14 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 
-use self::peer::Peer;
-use self::peer::REGION_BYTES;
-use self::peer::SPARSE_BYTES;
-use self::peer::Way;
-use self::peer::fabric;
-use self::peer::fabric_for;
-use self::peer::pattern;
-use self::peer::token;
+use peer_process::Peer;
+use peer_process::REGION_BYTES;
+use peer_process::SPARSE_BYTES;
+use peer_process::Way;
+use peer_process::fabric;
+use peer_process::fabric_for;
+use peer_process::pattern;
+use peer_process::token;
 use super::*;
 
 const PAGE: usize = 16 << 10;
@@ -215,7 +215,7 @@ fn outlasted(way: Way) {
     let mut bench = Bench::new(way);
     bench.peer.grant("pull", 1, 0..REGION_BYTES, LONG);
     for _ in 0..3 {
-        peer::kill_a_taker(way, &bench.peer.descriptor);
+        peer_process::kill_a_taker(way, &bench.peer.descriptor);
         bench.pulls();
     }
     bench.peer.unused(&[1]);
@@ -421,7 +421,7 @@ fn stalled_tcp_reader_does_not_block_writes_to_the_source() {
     let (_ours, theirs, remote, descriptor) = pair();
     let batch = endless(&remote, &descriptor, Direction::Pull, token(1));
     let mut socket = std::net::TcpStream::connect(descriptor.socket(TransportKind::Tcp).unwrap()).unwrap();
-    socket.write_all(&super::tcp::request(proto::Op::Pull, &batch, None).encode()).unwrap();
+    socket.write_all(&super::tcp::request(crate::protocol::Op::Pull, &batch, None).encode()).unwrap();
     socket.read_exact(&mut [0; 1024]).unwrap();
     for _ in 0..1_000 {
         remote.write(0, &[1; PAGE]).expect("the source is not locked");

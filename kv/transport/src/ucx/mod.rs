@@ -12,15 +12,15 @@
 //! process when a peer resets one in the middle of a read. The transport `tcp` has neither fault.
 //! Never: sends a key to somebody who did not get the descriptor; keeps an endpoint on which something went wrong.
 
-mod message;
-mod offer;
-mod pace;
-mod plan;
+mod active_message;
+mod address;
+mod progress;
+mod rma_plan;
 mod server;
-mod talk;
+mod two_sided;
 #[cfg(test)]
 mod tests;
-mod wire;
+mod client;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -35,9 +35,9 @@ use ucx_sys::Fault;
 use ucx_sys::Library;
 use ucx_sys::Memory;
 
-use self::offer::Reach;
-use self::offer::Window;
-use self::wire::UcxWire;
+use address::Reach;
+use address::Window;
+use client::UcxWire;
 use super::Transport;
 use super::batch::RegionId;
 use super::descriptor::Descriptor;
@@ -47,7 +47,7 @@ use super::error::TransferError;
 use super::host::Host;
 use super::host::PROBE;
 use super::host::PROBE_BYTES;
-use super::lane::Lanes;
+use crate::server_backend::Lanes;
 use super::region::Region;
 use super::session::Session;
 
@@ -55,7 +55,7 @@ use super::session::Session;
 /// own shared memory.
 const LANES: &str = "^tcp,cma";
 
-/// Bytes of a piece of UCX's shared memory: a message of [`message::MESSAGE_BYTES`] with UCX's headers. Its own 8 KiB would
+/// Bytes of a piece of UCX's shared memory: a message of [`active_message::MESSAGE_BYTES`] with UCX's headers. Its own 8 KiB would
 /// cut a page of 16 KiB in three.
 const PIECE_BYTES: &str = "16640";
 

@@ -14,19 +14,19 @@ use ucx_sys::Worker;
 use super::super::error::Refusal;
 use super::super::error::TransferError;
 use super::super::host::Serving;
-use super::super::lane::Job;
-use super::super::lane::Lane;
-use super::super::lane::Lanes;
+use crate::server_backend::Job;
+use crate::server_backend::Lane;
+use crate::server_backend::Lanes;
 use super::super::region::RegionGuard;
-use super::super::wait::Bounds;
-use super::super::wait::readable;
+use crate::poll::Bounds;
+use crate::poll::readable;
 use super::Node;
 use super::failed;
 use super::local;
-use super::message::Inbox;
-use super::message::send_pages;
-use super::pace::Pace;
-use super::pace::Turn;
+use super::active_message::Inbox;
+use super::active_message::send_pages;
+use super::progress::Pace;
+use super::progress::Turn;
 
 /// Turns with work between two looks at the connection.
 const LOOK_EVERY: usize = 16;

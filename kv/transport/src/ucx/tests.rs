@@ -3,9 +3,9 @@
 use proptest::prelude::*;
 
 use super::super::batch::Page;
-use super::offer::Reach;
-use super::offer::Window;
-use super::plan::pieces;
+use super::address::Reach;
+use super::address::Window;
+use super::rma_plan::pieces;
 
 fn window() -> impl Strategy<Value = Window> {
     (any::<u64>(), prop::collection::vec(any::<u8>(), 1..60)).prop_map(|(base, key)| Window { base, key })

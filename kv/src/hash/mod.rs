@@ -5,7 +5,7 @@
 //! <https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>. Golden vectors below keep every
 //! release and every node equal.
 
-mod sixteen;
+mod block16;
 pub mod xxh3;
 
 use std::hash::BuildHasherDefault;
@@ -70,7 +70,7 @@ const STACK_TOKENS: usize = 64;
 pub fn block_hash(seed: HashSeed, parent: Option<BlockHash>, tokens: &[TokenId]) -> BlockHash {
     let before = parent.map_or(seed.0, |hash| hash.0);
     if let Ok(sixteen) = <&[TokenId; 16]>::try_from(tokens) {
-        return BlockHash(sixteen::hash(before, sixteen));
+        return BlockHash(block16::hash(before, sixteen));
     }
     if tokens.len() > STACK_TOKENS {
         let mut bytes = vec![0; 16 + 4 * tokens.len()];
@@ -187,7 +187,7 @@ impl BlockHasher {
         let mut before = self.hashes.last().map_or(self.seed.0, |hash| hash.0);
         let (blocks, _) = rest.as_chunks::<16>();
         self.hashes.extend(blocks.iter().map(|block| {
-            before = sixteen::hash(before, block);
+            before = block16::hash(before, block);
             BlockHash(before)
         }));
     }

@@ -156,7 +156,7 @@ pub(super) fn kill_a_taker(way: Way, owner: &Descriptor) {
 /// This program as another process of a test.
 fn this_program(test: &str, way: Way) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("own path"));
-    command.args(["--exact", &format!("transport::tests::peer::{test}"), "--ignored", "--nocapture"]);
+    command.args(["--exact", &format!("tests::peer_process::{test}"), "--ignored", "--nocapture"]);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     if way.kind == TransportKind::Ucx {
         command.env(LANES, way.lanes.unwrap_or_default());

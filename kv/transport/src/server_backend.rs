@@ -10,7 +10,7 @@ use crate::error::TransferError;
 use crate::host::Serving;
 use crate::region::Region;
 use crate::region::RegionGuard;
-use crate::stream::PageList;
+use crate::page_io::PageList;
 
 /// What makes one-sided operations and messages possible on a connection.
 pub(crate) trait Lanes: Send + Sync + 'static {

@@ -21,7 +21,7 @@ use super::super::error::Refusal;
 use super::super::error::TransferError;
 use super::super::region::Region;
 use super::super::region::RegionGuard;
-use super::super::stream::PageList;
+use crate::page_io::PageList;
 use super::WINDOW;
 use super::failed;
 

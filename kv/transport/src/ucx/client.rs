@@ -1,5 +1,5 @@
 //! Shell: a session's side of UCX: the link to the owner, and batches that this side moves by itself: it asks the owner's
-//! gate, reads or writes the pages, and says when it is done. Batches of messages are [`super::talk`]'s.
+//! gate, reads or writes the pages, and says when it is done. Batches of messages are [`super::two_sided`]'s.
 //!
 //! Called by the session's thread, on which its worker lives. After an error everything that could still touch the pages
 //! goes before the call returns: requests, endpoint, worker; the control connection goes last, because its end tells the
@@ -28,31 +28,31 @@ use super::super::error::Refusal;
 use super::super::error::TransferError;
 use super::super::grant::GrantToken;
 use super::super::host::PROBE;
-use super::super::proto;
-use super::super::proto::ADDRESS_MAX;
-use super::super::proto::Op;
+use crate::protocol;
+use crate::protocol::ADDRESS_MAX;
+use crate::protocol::Op;
 use super::super::region::RegionGuard;
 use super::super::session::Wire;
 use super::super::shm::Begun;
 use super::super::sockets;
-use super::super::stream::Intake;
+use crate::page_io::Intake;
 use super::super::tcp::answered;
 use super::super::transfer::Progress;
-use super::super::wait::hung_up;
-use super::super::wait::readable;
-use super::super::wait::receive;
-use super::super::wait::send;
+use crate::poll::hung_up;
+use crate::poll::readable;
+use crate::poll::receive;
+use crate::poll::send;
 use super::Node;
 use super::WINDOW;
 use super::failed;
 use super::local;
-use super::message::Inbox;
-use super::offer::Window;
-use super::pace::Pace;
-use super::pace::Turn;
-use super::plan::pieces;
-use super::talk::Failed;
-use super::talk::Talk;
+use super::active_message::Inbox;
+use super::address::Window;
+use super::progress::Pace;
+use super::progress::Turn;
+use super::rma_plan::pieces;
+use super::two_sided::Failed;
+use super::two_sided::Talk;
 
 /// Operations or turns between two looks at deadline, cancellation, lease and peer.
 pub(super) const LOOK_EVERY: usize = 32;
@@ -115,7 +115,7 @@ impl UcxWire {
     /// Has the owner open a worker, which knows `ours` if that is not empty, and learns its address.
     fn lane(&self, socket: &OwnedFd, ours: &[u8], progress: &Progress) -> Result<Vec<u8>, TransferError> {
         let (pages, checksums, limit_ms) = (Vec::new(), Checksums::None, ours.len() as u32);
-        let ask = proto::Request { op: Op::Lane, region: PROBE, token: self.door, limit_ms, pages, checksums };
+        let ask = protocol::Request { op: Op::Lane, region: PROBE, token: self.door, limit_ms, pages, checksums };
         send(socket.as_fd(), &ask.encode(), progress)?;
         send(socket.as_fd(), ours, progress)?;
         let len = answered(socket, progress)? as usize;

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 
 use starling_ids::BlockHash;
 
-use super::sketch::Sketch;
+use super::frequency_sketch::Sketch;
 use crate::hash::HashKeyed;
 
 /// Number of a place, below the shelf's size.

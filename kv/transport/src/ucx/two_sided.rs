@@ -11,21 +11,21 @@ use super::super::batch::Batch;
 use super::super::batch::Checksums;
 use super::super::batch::Direction;
 use super::super::error::TransferError;
-use super::super::proto::Op;
-use super::super::proto::Request;
+use crate::protocol::Op;
+use crate::protocol::Request;
 use super::super::tcp::answered;
 use super::super::tcp::request;
 use super::super::transfer::Progress;
-use super::super::wait::Bounds;
-use super::super::wait::hung_up;
-use super::super::wait::readable;
-use super::super::wait::send;
+use crate::poll::Bounds;
+use crate::poll::hung_up;
+use crate::poll::readable;
+use crate::poll::send;
 use super::failed;
-use super::message::send_pages;
-use super::pace::Pace;
-use super::pace::Turn;
-use super::wire::LOOK_EVERY;
-use super::wire::Link;
+use super::active_message::send_pages;
+use super::progress::Pace;
+use super::progress::Turn;
+use super::client::LOOK_EVERY;
+use super::client::Link;
 
 /// A batch on its way.
 pub(super) struct Talk<'a> {

@@ -15,7 +15,7 @@ use crate::gpu::Gpu;
 use crate::memory::Memory;
 use crate::memory::ShareTicket;
 use crate::memory::machine;
-use crate::pages::Place;
+use crate::spans::Place;
 
 /// A handle of a peer's memory; clones share it.
 #[derive(Debug, Clone)]

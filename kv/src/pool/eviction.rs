@@ -9,8 +9,8 @@ use super::Block;
 use super::BlockPool;
 use super::BlockSlot;
 use super::BlockState;
-use super::state::BlockCounts;
-use super::state::Change;
+use super::block_state::BlockCounts;
+use super::block_state::Change;
 use crate::events::KvEvent;
 use crate::hash::SetDigest;
 

@@ -6,7 +6,7 @@ use starling_ids::TokenId;
 use crate::events::KvEvent;
 use crate::hash::HashSeed;
 use crate::hash::block_hash;
-use crate::index::Tier;
+use crate::tier::Tier;
 
 /// What a block's hash goes on from.
 #[derive(Debug, Clone, Copy)]

@@ -18,18 +18,18 @@ use super::TierInventory;
 use super::TierLoad;
 use super::TierShape;
 use super::TierStats;
-use super::forecast::Forecast;
-use super::forecast::Need;
-use super::forecast::Worth;
-use super::record::Line;
-use super::shelf::Place;
-use super::shelf::Shelf;
-use super::shelf::Stored;
-use super::shelf::Taken;
-use super::sketch::Sketch;
+use super::cost_model::Forecast;
+use super::cost_model::Need;
+use super::cost_model::Worth;
+use super::disk_format::Line;
+use super::tier_slots::Place;
+use super::tier_slots::Shelf;
+use super::tier_slots::Stored;
+use super::tier_slots::Taken;
+use super::frequency_sketch::Sketch;
 use crate::events::KvEvent;
 use crate::hash::HashKeyed;
-use crate::index::Tier;
+use crate::tier::Tier;
 
 /// Bytes of blocks that wait to be written to disk; at least 8 blocks. What comes beyond them is lost to the cache.
 pub const LEAVING_BYTES: usize = 64 << 20;

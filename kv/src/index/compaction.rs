@@ -6,10 +6,10 @@
 
 use super::page::PAGE;
 use super::page::ones;
-use super::place::Tier;
+use crate::tier::Tier;
 use super::shard::Shard;
-use super::table::Print;
-use super::table::Table;
+use super::hash_table::Print;
+use super::hash_table::Table;
 
 /// Below this many blocks in use, a page may be emptied into the open one.
 const NEARLY_EMPTY: usize = PAGE * 6 / 10;

@@ -25,9 +25,9 @@ use super::Tier;
 use super::UPKEEP;
 use super::at;
 use super::page::Page;
-use super::registry::Registry;
+use super::worker_registry::Registry;
 use super::shard::Written;
-use super::upkeep::Wants;
+use super::compaction::Wants;
 use crate::hash::BucketDigests;
 use crate::hash::HashKeyed;
 

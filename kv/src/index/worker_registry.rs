@@ -8,7 +8,7 @@ use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 
 use super::IndexError;
-use super::place::Holder;
+use super::overlap::Holder;
 use super::shard::LANES;
 
 /// Whose a lane is.

@@ -11,10 +11,10 @@ use twox_hash::XxHash3_64;
 
 use super::TierBlock;
 use super::TierShape;
-use super::page::PAGE;
-use super::page::PageBuffer;
-use super::shelf::Place;
-use super::shelf::Stored;
+use super::aligned_buffer::PAGE;
+use super::aligned_buffer::PageBuffer;
+use super::tier_slots::Place;
+use super::tier_slots::Stored;
 use crate::hash::HashKeyed;
 
 /// Bytes of one line of the index, its first one included.

@@ -11,10 +11,10 @@ use super::page::Page;
 use super::page::SEGMENT;
 use super::page::ones;
 use super::page::split;
-use super::place::Tier;
+use crate::tier::Tier;
 use super::shard::LANES;
 use super::shard::Shard;
-use super::table::Print;
+use super::hash_table::Print;
 
 /// A lane's share of a chain, in blocks; see [`super::Overlap`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

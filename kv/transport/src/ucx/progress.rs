@@ -11,9 +11,9 @@ use rustix::event::PollFlags;
 use ucx_sys::Worker;
 
 use super::super::error::TransferError;
-use super::super::wait::Bounds;
-use super::super::wait::SPIN;
-use super::super::wait::wait_any;
+use crate::poll::Bounds;
+use crate::poll::SPIN;
+use crate::poll::wait_any;
 use super::local;
 
 /// What one turn was.

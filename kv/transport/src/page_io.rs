@@ -19,10 +19,10 @@ use crate::error::TransferError;
 use crate::region::Region;
 use crate::region::RegionGuard;
 use crate::region::page_range;
-use crate::wait::Bounds;
-use crate::wait::receive;
-use crate::wait::receive_all;
-use crate::wait::send_with;
+use crate::poll::Bounds;
+use crate::poll::receive;
+use crate::poll::receive_all;
+use crate::poll::send_with;
 
 /// Pages of one region, in the order of the stream: (offset, bytes).
 pub(crate) type PageList<'a> = &'a [(u64, u32)];

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::index::Tier;
+use crate::tier::Tier;
 
 /// A rate that follows what is measured: the newer the heavier.
 #[derive(Debug, Clone, Copy)]

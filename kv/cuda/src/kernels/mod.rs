@@ -12,9 +12,9 @@ use starling_kv_transport::page_sum;
 use crate::error::CudaError;
 
 /// The kernels in CUDA C++.
-pub const SOURCE: &str = include_str!("kernels/pages.cu");
+pub const SOURCE: &str = include_str!("pages.cu");
 /// The same, compiled by [`compile`].
-pub const PTX: &str = include_str!("kernels/pages.ptx");
+pub const PTX: &str = include_str!("pages.ptx");
 
 pub(crate) fn ptx() -> Ptx {
     Ptx::from_src(PTX)

@@ -18,7 +18,7 @@ use serde::de::Visitor;
 use starling_ids::TokenId;
 use twox_hash::XxHash3_128;
 
-use super::loose::Loose;
+use super::dynamic_value::Loose;
 
 /// Bytes of one message; an engine's step stores far less.
 pub const PAYLOAD_MAX: usize = 16 << 20;

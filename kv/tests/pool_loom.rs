@@ -12,8 +12,8 @@ use loom::sync::Notify;
 use loom::thread;
 use starling_kv::pool::BlockSlot;
 
-#[path = "../src/pool/returns.rs"]
-mod returns;
+#[path = "../src/pool/release_queue.rs"]
+mod release_queue;
 
 /// What the module takes from the pool's.
 mod sync {
@@ -25,7 +25,7 @@ mod sync {
     pub(crate) use loom::sync::atomic::Ordering;
 }
 
-use returns::ReturnBin;
+use release_queue::ReturnBin;
 
 /// A lent block, as the guards of the product: its drop gives it back.
 struct Pin {

@@ -1,7 +1,7 @@
 //! What the words and keys of an engine's event mean.
 
 use super::StoredBlocks;
-use crate::index::Tier;
+use crate::tier::Tier;
 
 /// The tier that an engine's word for a place means; `None` for places that are not its own.
 pub(super) fn tier(medium: Option<&str>) -> Option<Tier> {

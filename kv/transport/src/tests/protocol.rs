@@ -2,13 +2,13 @@
 
 use proptest::prelude::*;
 
-use super::super::proto::ANSWER;
-use super::super::proto::HEADER;
-use super::super::proto::Header;
-use super::super::proto::Op;
-use super::super::proto::Request;
-use super::super::proto::answer;
-use super::super::proto::read_answer;
+use crate::protocol::ANSWER;
+use crate::protocol::HEADER;
+use crate::protocol::Header;
+use crate::protocol::Op;
+use crate::protocol::Request;
+use crate::protocol::answer;
+use crate::protocol::read_answer;
 use super::super::*;
 
 fn read(bytes: &[u8]) -> Result<Request, Refusal> {
