@@ -9,11 +9,11 @@ use starling_ids::NameError;
 use starling_ids::NodeId;
 use thiserror::Error;
 
-use crate::discovery::LABEL_MAX;
+use crate::limits::LABEL_MAX;
 use crate::membership::SeedError;
 use crate::membership::Seeds;
 use crate::security::KeyRing;
-use crate::transport::wire::limits;
+use crate::limits;
 
 /// Labels of one node.
 const LABELS_MAX: usize = 64;

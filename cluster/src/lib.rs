@@ -7,6 +7,9 @@
 //! prompt or a KV block is.
 #![forbid(unsafe_code)]
 
+pub mod limits;
+mod error;
+mod record;
 pub mod blobs;
 pub mod config;
 pub mod control;

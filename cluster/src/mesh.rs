@@ -74,7 +74,7 @@ use crate::transport::stream::Opened;
 use crate::transport::stream::StreamError;
 use crate::transport::stream::local;
 use crate::transport::wire::OpenHead;
-use crate::transport::wire::limits;
+use crate::limits;
 
 /// Gossip of clusters with other names is not authentic here; the key tells clusters apart already.
 const CLUSTER: &str = "starling";

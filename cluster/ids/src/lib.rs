@@ -11,7 +11,7 @@ mod model;
 mod node;
 mod request;
 pub mod suggest;
-mod text;
+mod name;
 
 pub use block::BlockHash;
 pub use block::TokenId;
@@ -22,4 +22,4 @@ pub use node::NodeId;
 pub use node::WorkerId;
 pub use request::AttemptId;
 pub use request::RequestId;
-pub use text::NameError;
+pub use name::NameError;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde::Serialize;
 
-use crate::text::NameError;
+use crate::name::NameError;
 
 /// The name a model is served under: 1 to 256 bytes, any script, slashes and inner spaces allowed,
 /// no control characters, no space at either end. Compared byte for byte.

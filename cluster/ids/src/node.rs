@@ -7,8 +7,8 @@ use std::sync::Arc;
 use serde::Deserialize;
 use serde::Serialize;
 
-use crate::text::NameError;
-use crate::text::is_label;
+use crate::name::NameError;
+use crate::name::is_label;
 
 /// The stable name of a node: 1 to 48 bytes of `a-z 0-9 . _ -`, starting with a letter or digit.
 ///

@@ -25,13 +25,13 @@ use super::BlobDigest;
 use super::BlobError;
 use super::Blobs;
 use super::lock;
-use crate::discovery::NodeState;
-use crate::discovery::NodeView;
-use crate::discovery::Snapshot;
+use crate::record::NodeState;
+use crate::record::NodeView;
+use crate::record::Snapshot;
 use crate::transport::stream::Context;
-use crate::transport::stream::FaultKind;
+use crate::error::FaultKind;
 use crate::transport::stream::Opened;
-use crate::transport::stream::StreamError;
+use crate::error::StreamError;
 
 /// Longest fetch from one node.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(15);

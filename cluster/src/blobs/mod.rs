@@ -9,8 +9,7 @@
 //! Pure parts: [`BlobDigest`], the store. The rest is a thin shell over streams. Bounds: [`BLOB_MAX`] bytes a blob,
 //! [`STORE_MAX`] bytes held, [`SERVED_MAX`] streams out and [`FETCHED_MAX`] in at one time.
 
-mod digest;
-mod door;
+mod server;
 mod fetch;
 mod store;
 
@@ -31,9 +30,9 @@ use thiserror::Error;
 use tokio::sync::OnceCell;
 use tokio::sync::Semaphore;
 
-pub use self::digest::BlobDigest;
-pub(crate) use self::door::BLOB_ENDPOINT;
-pub(crate) use self::door::BlobDoor;
+pub use crate::record::BlobDigest;
+pub(crate) use server::BLOB_ENDPOINT;
+pub(crate) use server::BlobDoor;
 use self::store::Store;
 use crate::mesh::Mesh;
 

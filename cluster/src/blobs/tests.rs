@@ -8,9 +8,9 @@ use starling_ids::NodeId;
 
 use super::*;
 use crate::config::ClusterConfig;
-use crate::discovery::Instance;
-use crate::discovery::InstanceKind;
-use crate::discovery::Lifecycle;
+use crate::record::Instance;
+use crate::record::InstanceKind;
+use crate::record::Lifecycle;
 use crate::security::ClusterKey;
 
 const WAIT: Duration = Duration::from_secs(30);
@@ -22,7 +22,7 @@ async fn start(key: &ClusterKey, name: &str, folder: &Path, seeds: &[SocketAddr]
     Mesh::start(config).await.unwrap()
 }
 
-async fn sees(mesh: &Mesh, what: &str, holds: impl Fn(&crate::discovery::Snapshot) -> bool) {
+async fn sees(mesh: &Mesh, what: &str, holds: impl Fn(&crate::record::Snapshot) -> bool) {
     let mut watch = mesh.watch();
     let seen = tokio::time::timeout(WAIT, watch.wait_for(|snapshot| holds(snapshot)));
     assert!(seen.await.is_ok(), "{mesh:?} does not see {what}: {:?}", mesh.snapshot());
@@ -42,7 +42,7 @@ async fn a_blob_is_fetched_once_checked_kept_and_served_on_by_whoever_has_it() {
     let bytes: Vec<u8> = (0..3_000_000_u32).map(|at| (at % 251) as u8).collect();
     let digest = a.blobs().put(bytes.clone()).unwrap();
     offer(&a, digest);
-    let named = |snapshot: &crate::discovery::Snapshot| {
+    let named = |snapshot: &crate::record::Snapshot| {
         snapshot.instances(InstanceKind::Worker).any(|(_, instance)| instance.bundle == Some(digest))
     };
     sees(&b, "the offer", named).await;
@@ -58,7 +58,7 @@ async fn a_blob_is_fetched_once_checked_kept_and_served_on_by_whoever_has_it() {
     // The source has gone; whoever fetched it serves it, though no record names it.
     let c = start(&key, "bc", folder.path(), &[b.address()]).await;
     a.leave().await;
-    let only_b = |snapshot: &crate::discovery::Snapshot| {
+    let only_b = |snapshot: &crate::record::Snapshot| {
         snapshot.node(&NodeId::new("ba").unwrap()).is_none() && snapshot.nodes.len() == 2
     };
     sees(&c, "that a has left", only_b).await;

@@ -13,8 +13,8 @@ use serde_bytes::ByteBuf;
 use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 
 /// Longest body of a question or an answer in bytes.
 pub const BODY_MAX: usize = 256 << 10;

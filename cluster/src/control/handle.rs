@@ -23,13 +23,13 @@ use tokio::time::timeout_at;
 use super::BODY_MAX;
 use super::Ops;
 use super::SessionStream;
-use super::actor::SessionsMsg;
-use super::ask::Question;
-use super::table::Life;
-use crate::discovery::Snapshot;
+use super::sessions::SessionsMsg;
+use super::rpc::Question;
+use super::session_table::Life;
+use crate::record::Snapshot;
 use crate::supervision::Handle;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 
 /// Asks one operation of a node: node, operation, body, time allowed.
 pub type Caller =

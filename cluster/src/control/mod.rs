@@ -14,13 +14,13 @@
 //!
 //! Nothing of ractor_cluster is visible outside of this module.
 
-mod actor;
-mod ask;
-mod control;
+mod sessions;
+mod rpc;
+mod server;
 mod envelope;
 mod handle;
 mod ops;
-mod table;
+mod session_table;
 mod transport;
 
 #[cfg(test)]
@@ -28,9 +28,9 @@ mod tests;
 #[cfg(test)]
 mod tls_tests;
 
-pub use actor::Dial;
-pub use actor::sessions_child;
-pub use control::control_child;
+pub use sessions::Dial;
+pub use sessions::sessions_child;
+pub use server::control_child;
 pub use envelope::BODY_MAX;
 pub use envelope::hex;
 pub use handle::Caller;

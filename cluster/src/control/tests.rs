@@ -15,15 +15,15 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::discovery::NodeRecord;
-use crate::discovery::NodeState;
-use crate::discovery::NodeView;
-use crate::discovery::Snapshot;
+use crate::record::NodeRecord;
+use crate::record::NodeState;
+use crate::record::NodeView;
+use crate::record::Snapshot;
 use crate::supervision::ActorBook;
 use crate::supervision::Policy;
 use crate::supervision::SupervisorHandle;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 
 const WAIT: Duration = Duration::from_secs(10);
 

@@ -23,8 +23,8 @@ use crate::mesh::Mesh;
 use crate::security::Alpn;
 use crate::security::ClusterKey;
 use crate::security::Tls;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 
 const WAIT: Duration = Duration::from_secs(30);
 

@@ -26,10 +26,10 @@ use super::OwnRecord;
 use super::PULLS_MAX;
 use super::PublishError;
 use super::Snapshot;
-use super::asks;
-use super::down::DownBook;
-use super::exchange::Ask;
-use super::exchange::Told;
+use super::rpc;
+use super::tombstones::DownBook;
+use super::protocol::Ask;
+use super::protocol::Told;
 use crate::control::Caller;
 use crate::control::Ops;
 use crate::membership::MembershipHandle;
@@ -143,7 +143,7 @@ pub fn directory_child(handle: &DirectoryHandle, args: DirectoryArgs) -> ChildSp
     let (asked, served) = (handle.handle.clone(), Arc::new(AtomicUsize::new(0)));
     args.ops.serve(
         OP_DIRECTORY,
-        Arc::new(move |from, body| Box::pin(asks::answer(asked.clone(), served.clone(), from, body))),
+        Arc::new(move |from, body| Box::pin(rpc::answer(asked.clone(), served.clone(), from, body))),
     );
     let directory = handle.clone();
     child("directory", "directory", Restart::Permanent, &handle.handle, move || {
@@ -194,7 +194,7 @@ impl Actor for Directory {
         let tasks = TaskOwner::new(4 * PULLS_MAX, &myself);
         let epoch = Instant::now();
         let due = watch::Sender::new(epoch);
-        if !tasks.tasks().spawn(asks::clock(myself.clone(), due.subscribe())) {
+        if !tasks.tasks().spawn(rpc::clock(myself.clone(), due.subscribe())) {
             return Err("the directory has no clock".into());
         }
         myself.cast(DirectoryMsg::MembersChanged)?;
@@ -250,7 +250,7 @@ impl State {
         for effect in self.engine.take_effects() {
             match effect {
                 DirectoryEffect::Ask { ticket, to, ask } => {
-                    let asking = asks::ask(self.args.caller.clone(), ticket, to, ask, myself.clone());
+                    let asking = rpc::ask(self.args.caller.clone(), ticket, to, ask, myself.clone());
                     if !self.tasks.tasks().spawn(asking) && myself.cast(DirectoryMsg::Told(ticket, None)).is_err() {
                         tracing::debug!("the directory ends");
                     }

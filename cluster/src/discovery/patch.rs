@@ -3,6 +3,7 @@
 //! Called by the directory's core on both sides. Pure. A patch of any holder, not only of the node itself, can be applied.
 //! Bounds: [`RECORD_MAX`] encoded bytes for the record that results.
 
+use crate::record::delta::encoded_len;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -18,9 +19,9 @@ use super::Instance;
 use super::InstanceKind;
 use super::Lifecycle;
 use super::NodeRecord;
-use super::record::Withdrawn;
-use super::record::endpoint_hash;
-use crate::blobs::BlobDigest;
+use crate::record::Withdrawn;
+use crate::record::endpoint_hash;
+use crate::record::BlobDigest;
 
 /// Longest encoded record in bytes; one patch always fits one session message.
 pub const RECORD_MAX: usize = 192 * 1024;
@@ -173,19 +174,3 @@ impl Patch {
     }
 }
 
-/// Bytes of a value in MessagePack. One that does not encode counts as too long.
-#[must_use]
-pub(super) fn encoded_len<T: Serialize>(value: &T) -> usize {
-    struct Count(usize);
-    impl std::io::Write for Count {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0 += bytes.len();
-            Ok(bytes.len())
-        }
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-    let mut count = Count(0);
-    rmp_serde::encode::write(&mut count, value).map_or(usize::MAX, |()| count.0)
-}

@@ -11,20 +11,20 @@
 //! What it is not: a cure for a key that was stolen. Whoever holds a key that is still accepted can take the new ring
 //! too. Then make a new key, copy it to every node by hand, and start them again.
 
-mod exchange;
-mod keeper;
-mod roller;
-mod rules;
-mod view;
+mod protocol;
+mod sync;
+mod rotator;
+mod preconditions;
+mod status;
 
 #[cfg(test)]
 mod tests;
 
-pub(crate) use keeper::KeeperArgs;
-pub(crate) use keeper::catch_up;
-pub(crate) use keeper::keeper_child;
-pub use roller::KeyRoller;
-pub use roller::Rolled;
-pub use rules::RollError;
-pub use view::NodeRing;
-pub use view::RingView;
+pub(crate) use sync::KeeperArgs;
+pub(crate) use sync::catch_up;
+pub(crate) use sync::keeper_child;
+pub use rotator::KeyRoller;
+pub use rotator::Rolled;
+pub use preconditions::RollError;
+pub use status::NodeRing;
+pub use status::RingView;

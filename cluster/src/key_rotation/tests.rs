@@ -22,7 +22,7 @@ use crate::security::RingError;
 use crate::transport::stream::Context;
 use crate::transport::stream::Incoming;
 use crate::transport::stream::Opened;
-use crate::transport::stream::StreamError;
+use crate::error::StreamError;
 use crate::transport::stream::StreamHandler;
 
 const PATIENCE: Duration = Duration::from_secs(40);

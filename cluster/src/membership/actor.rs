@@ -30,18 +30,18 @@ use super::Rumour;
 use super::Seeds;
 use super::driver::Look;
 use super::driver::Peer;
-use super::outreach;
-use super::outreach::OP_EXCHANGE;
-use super::thread::Command;
-use super::thread::GossipThread;
-use super::thread::Observer;
-use super::thread::ThreadArgs;
-use super::visits::Visit;
-use super::visits::serve_here;
+use super::tcp_tasks;
+use super::tcp_tasks::OP_EXCHANGE;
+use super::gossip_thread::Command;
+use super::gossip_thread::GossipThread;
+use super::gossip_thread::Observer;
+use super::gossip_thread::ThreadArgs;
+use super::tcp_probe::Visit;
+use super::tcp_probe::serve_here;
 use crate::control::Caller;
 use crate::control::Ops;
 use crate::discovery::DirectoryHandle;
-use crate::discovery::RecordDelta;
+use crate::record::RecordDelta;
 use crate::security::Keys;
 use crate::supervision::ChildSpec;
 use crate::supervision::Handle;
@@ -49,8 +49,8 @@ use crate::supervision::Restart;
 use crate::supervision::TaskOwner;
 use crate::supervision::Unavailable;
 use crate::supervision::child;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 
 /// Visits and exchanges at a time: as many as the driver checks members, and a few.
 const TASKS_MAX: usize = 72;
@@ -79,7 +79,7 @@ pub struct MembershipArgs {
     pub directory: DirectoryHandle,
     /// Asks other nodes.
     pub caller: Caller,
-    /// Finds out whether a member that does not answer gossip lives: see [`super::visits`].
+    /// Finds out whether a member that does not answer gossip lives: see [`super::tcp_probe`].
     pub visit: Visit,
     /// Where [`OP_EXCHANGE`] is served.
     pub ops: Ops,
@@ -217,14 +217,14 @@ impl State {
 
     fn exchange(&self, peer: Peer) {
         let commands = self.thread.commands();
-        let exchange = outreach::exchange(self.args.caller.clone(), peer, commands);
+        let exchange = tcp_tasks::exchange(self.args.caller.clone(), peer, commands);
         if !self.tasks.tasks().spawn(exchange) {
             self.command(Command::ExchangeFailed);
         }
     }
 
     fn visit(&self, peer: Peer, look: Look) {
-        let visit = outreach::visit(self.args.visit.clone(), peer, look, self.thread.commands());
+        let visit = tcp_tasks::visit(self.args.visit.clone(), peer, look, self.thread.commands());
         if !self.tasks.tasks().spawn(visit) {
             tracing::debug!("too many visits and exchanges at once");
         }
@@ -234,7 +234,7 @@ impl State {
     fn serve(&self, question: Bytes, reply: oneshot::Sender<Result<Bytes, Fault>>) {
         let (commands, own) = (self.thread.commands(), self.args.address);
         let served = self.tasks.tasks().spawn(async move {
-            if reply.send(outreach::serve(commands, own, question).await).is_err() {
+            if reply.send(tcp_tasks::serve(commands, own, question).await).is_err() {
                 tracing::debug!("the asker of an exchange no longer waits");
             }
         });

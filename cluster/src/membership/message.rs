@@ -14,9 +14,9 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
 use super::Identity;
-use super::index::GENERATION_MAX;
-use super::sizing::PACKET_MAX;
-use crate::discovery::RecordDelta;
+use super::member_index::GENERATION_MAX;
+use super::tuning::PACKET_MAX;
+use crate::record::RecordDelta;
 use crate::security::Dropped;
 
 const SWIM: u8 = 0;

@@ -21,21 +21,21 @@
 
 mod actor;
 mod advertise;
-pub mod boot;
-mod claim;
+pub mod boot_counter;
+mod name_claim;
 mod driver;
 mod identity;
-mod index;
+mod member_index;
 mod message;
-mod news;
-mod outreach;
-mod rumours;
-mod runtime;
+mod broadcast_queue;
+mod tcp_tasks;
+mod record_broadcast;
+mod foca_runtime;
 mod seeds;
-mod sizing;
+mod tuning;
 mod socket;
-mod thread;
-mod visits;
+mod gossip_thread;
+mod tcp_probe;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -45,9 +45,9 @@ pub use actor::MembershipHandle;
 pub use actor::membership_child;
 pub use advertise::AdvertiseError;
 pub use advertise::choose as advertise;
-pub use claim::Claim;
-pub use claim::ClaimError;
-pub use claim::claim;
+pub use name_claim::Claim;
+pub use name_claim::ClaimError;
+pub use name_claim::claim;
 pub use driver::Driver;
 pub use driver::EXCHANGE_MAX;
 pub use driver::Effect;
@@ -60,17 +60,17 @@ pub use driver::VERIFY_MAX;
 pub use identity::Identity;
 pub use identity::place;
 pub use message::Rumour;
-pub use outreach::OP_EXCHANGE;
+pub use tcp_tasks::OP_EXCHANGE;
 pub use seeds::Lookup;
 pub use seeds::Seed;
 pub use seeds::SeedError;
 pub use seeds::Seeds;
 pub use socket::bind_pair;
 use starling_ids::NodeId;
-pub use visits::Ask;
-pub use visits::Visit;
-pub use visits::ask_by_session;
-pub use visits::visits;
+pub use tcp_probe::Ask;
+pub use tcp_probe::Visit;
+pub use tcp_probe::ask_by_session;
+pub use tcp_probe::visits;
 
 /// What gossip says now. Published through a watch: only the latest one counts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -24,7 +24,7 @@ pub enum Failed {
         holder: Option<SocketAddr>,
     },
     /// The cluster remembers a later life of this node, one that is down: this node's boot counter was lost. Above
-    /// `past` it is welcome ([`crate::membership::boot::raise_above`]).
+    /// `past` it is welcome ([`crate::membership::boot_counter::raise_above`]).
     #[error("the cluster remembers {node} in incarnation {past}: the boot counter of this node was lost")]
     Outlived {
         /// The name.

@@ -61,7 +61,7 @@ use crate::transport::link::LinkSetup;
 use crate::transport::stream::Endpoints;
 use crate::transport::wire::Hello;
 use crate::transport::wire::Party;
-use crate::transport::wire::limits;
+use crate::limits;
 
 /// What a start has found out before it starts actors.
 pub(super) struct Start {

@@ -5,41 +5,33 @@
 //! secret), `ring` (those in force), `key_file`, `live` (the ring of a running node), `seal` (gossip), `certificates`,
 //! `trust`, `tls`, `fading` (sessions end with their key).
 
-mod certificates;
-mod fading;
-mod key;
-mod key_file;
-mod live;
-mod reach;
-mod ring;
-mod seal;
-mod socket;
+mod keys;
+mod gossip_encryption;
 mod tls;
-mod trust;
 
 #[cfg(test)]
-mod hostile;
+mod fuzz_tests;
 
-pub use fading::Fading;
-pub use key::ClusterKey;
-pub use key::KeyId;
-pub use key::KeyIdError;
-pub(crate) use key::SecretText;
-pub use key_file::KeyError;
-pub use live::Changed;
-pub use live::Keys;
-pub use ring::KEYS_MAX;
-pub use ring::KeyRing;
-pub use ring::NotARing;
-pub use ring::RingError;
-pub use seal::DATAGRAM_MAX;
-pub use seal::Dropped;
-pub use seal::OVERHEAD as SEAL_OVERHEAD;
-pub use seal::Opener;
-pub use seal::SealKey;
-pub use seal::Sealer;
-pub use seal::SenderId;
-pub use socket::Socket;
+pub use tls::revocable_stream::Fading;
+pub use keys::cluster_key::ClusterKey;
+pub use keys::cluster_key::KeyId;
+pub use keys::cluster_key::KeyIdError;
+pub(crate) use keys::cluster_key::SecretText;
+pub use keys::file::KeyError;
+pub use keys::live_ring::Changed;
+pub use keys::live_ring::Keys;
+pub use keys::ring::KEYS_MAX;
+pub use keys::ring::KeyRing;
+pub use keys::ring::NotARing;
+pub use keys::ring::RingError;
+pub use gossip_encryption::DATAGRAM_MAX;
+pub use gossip_encryption::Dropped;
+pub use gossip_encryption::OVERHEAD as SEAL_OVERHEAD;
+pub use gossip_encryption::Opener;
+pub use gossip_encryption::SealKey;
+pub use gossip_encryption::Sealer;
+pub use gossip_encryption::SenderId;
+pub use tls::buffered_socket::Socket;
 pub use tls::Alpn;
 pub use tls::Connection;
 pub use tls::Tls;

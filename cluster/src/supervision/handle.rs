@@ -16,8 +16,8 @@ use ractor::RpcReplyPort;
 use thiserror::Error;
 
 use super::ActorStats;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 
 /// Why an actor gave no answer.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

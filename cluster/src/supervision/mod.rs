@@ -6,22 +6,22 @@
 //! of all actors ([`ActorBook`]). An actor file needs nothing of it: it implements [`ractor::Actor`] and keeps
 //! its resources in its state, where they are dropped under panic, error, kill, stop and drain alike.
 
-mod book;
+mod registry;
 mod child;
 mod failure;
 mod handle;
-mod policy;
+mod restart_policy;
 mod supervisor;
 mod tasks;
-mod tree;
+mod supervisor_handle;
 
 #[cfg(test)]
 mod tests;
 
-pub use book::ActorBook;
-pub use book::ActorRow;
-pub use book::ActorState;
-pub use book::ActorStats;
+pub use registry::ActorBook;
+pub use registry::ActorRow;
+pub use registry::ActorState;
+pub use registry::ActorStats;
 pub use child::ChildSpec;
 pub use child::Restart;
 pub use child::child;
@@ -30,8 +30,8 @@ pub use failure::StateGuard;
 pub use failure::StateLock;
 pub use handle::Handle;
 pub use handle::Unavailable;
-pub use policy::Policy;
+pub use restart_policy::Policy;
 pub use tasks::TaskOwner;
 pub use tasks::Tasks;
-pub use tree::SuperviseError;
-pub use tree::SupervisorHandle;
+pub use supervisor_handle::SuperviseError;
+pub use supervisor_handle::SupervisorHandle;

@@ -1,7 +1,7 @@
 //! The supervisor actor: starts children, restarts those that die, stops them in reverse order.
 //!
 //! Called through [`super::SupervisorHandle`]; children report to it through ractor's supervision events.
-//! Never: decides when to restart (that is [`super::policy`]), nor waits for a child to stop while it handles
+//! Never: decides when to restart (that is [`super::restart_policy`]), nor waits for a child to stop while it handles
 //! a message. Bounds: one entry a child; one timer a child that waits for its restart.
 //! If it dies: its children are killed with it; its parent starts it again and it starts its permanent and
 //! transient children again from their specifications. More failures than its policy allows fail it on
@@ -21,12 +21,12 @@ use tokio::task::JoinSet;
 use super::ActorState;
 use super::ChildSpec;
 use super::Restart;
-use super::policy::FailureLog;
-use super::tree::Reply;
-use super::tree::Shared;
-use super::tree::SuperviseError;
-use super::tree::SupervisorMsg;
-use super::tree::stop;
+use super::restart_policy::FailureLog;
+use super::supervisor_handle::Reply;
+use super::supervisor_handle::Shared;
+use super::supervisor_handle::SuperviseError;
+use super::supervisor_handle::SupervisorMsg;
+use super::supervisor_handle::stop;
 
 /// The actor. Its arguments are what outlives it.
 pub(crate) struct Supervisor;

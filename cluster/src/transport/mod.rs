@@ -1,5 +1,6 @@
-//! TODO: describe this module.
+//! Request transport: flow-controlled streams multiplexed over one TLS link per peer.
 
+mod context;
 pub mod link;
 pub mod stream;
 pub mod wire;

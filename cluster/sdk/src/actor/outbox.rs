@@ -46,7 +46,7 @@ use starling_cluster::transport::stream::Fault;
 use starling_cluster::transport::stream::FaultKind;
 use starling_cluster::transport::stream::Opened;
 use starling_cluster::transport::stream::StreamError;
-use starling_cluster::transport::wire::limits::FRAME_PAYLOAD_MAX;
+use starling_cluster::limits::FRAME_PAYLOAD_MAX;
 use crate::server::drain::DrainState;
 
 /// Messages that wait for one actor on this node.

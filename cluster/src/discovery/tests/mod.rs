@@ -1,7 +1,7 @@
 //! Whole nodes in one process: gossip over real sockets, sessions over loopback, the directory above both.
 
-mod hostile;
-mod pure;
+mod fuzz;
+mod state_machine;
 mod scale;
 
 use std::net::SocketAddr;

@@ -9,10 +9,10 @@ use std::time::Instant;
 
 use starling_ids::Incarnation;
 
-use super::pure::Net;
-use super::pure::members;
-use super::pure::name;
-use super::pure::record;
+use super::state_machine::Net;
+use super::state_machine::members;
+use super::state_machine::name;
+use super::state_machine::record;
 use crate::discovery::*;
 use crate::membership::Rumour;
 use crate::membership::place;
@@ -102,7 +102,7 @@ fn what_a_change_costs_at_10_000_nodes() {
     let snapshots: Vec<Snapshot> = (0..100).map(|_| core.snapshot()).collect();
     println!("a snapshot: {:?}, at most every {COALESCE:?}", begin.elapsed() / 100);
     drop(snapshots);
-    let changes = vec![SmallChange::Lifecycle(endpoint_hash(&super::pure::endpoint(3)), Lifecycle::Draining)];
+    let changes = vec![SmallChange::Lifecycle(endpoint_hash(&super::state_machine::endpoint(3)), Lifecycle::Draining)];
     let begin = Instant::now();
     for version in 2..1_002 {
         let delta = Some(RecordDelta { since: 1, changes: changes.clone() });

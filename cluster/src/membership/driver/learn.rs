@@ -12,9 +12,9 @@ use foca::Timer;
 
 use super::Driver;
 use crate::membership::Identity;
-use crate::membership::index::Verdict;
+use crate::membership::member_index::Verdict;
 use crate::membership::message::present;
-use crate::membership::sizing;
+use crate::membership::tuning;
 
 /// News from an exchange is passed on only if it is no more than this: who learns a whole cluster is the one who
 /// did not know it.
@@ -96,7 +96,7 @@ impl Driver {
         if count == 0 {
             return 0;
         }
-        let settings = sizing::settings(self.class);
+        let settings = tuning::settings(self.class);
         if pass_on == PassOn::Yes || (pass_on == PassOn::IfFew && count <= PASS_ON_MAX) {
             for update in &news {
                 let is_join = update.state() == State::Alive && update.incarnation() == 0;

@@ -1,6 +1,6 @@
 //! The probe that foca runs, watched: repeated while unanswered, and a failed one judged here instead of by foca.
 //!
-//! foca probes one member in each period, through others after [`sizing::PROBE_RTT`], and would tell the whole cluster of
+//! foca probes one member in each period, through others after [`tuning::PROBE_RTT`], and would tell the whole cluster of
 //! its suspicion when all that fails: at 20 % loss this fills every packet. So the driver repeats the ping,
 //! and if there is still no answer it tells foca that all is well and checks the member itself. Pure.
 

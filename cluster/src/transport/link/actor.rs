@@ -1,9 +1,9 @@
 //! The Link actor: owns one connection to one peer, and with it every stream on it.
 //!
 //! Parent: the supervisor `links`; no children; four tasks in a set of its own (reader, writer, watch, key).
-//! Called by [`super::links`], which starts it. Bounds: see [`super::mux`].
+//! Called by [`super::pool`], which starts it. Bounds: see [`super::mux`].
 //! If it dies, however: its tasks end, the socket closes, every stream breaks at once on this side and within a
-//! round trip on the other, and [`super::links`] is told; the next open dials again. It is never restarted
+//! round trip on the other, and [`super::pool`] is told; the next open dials again. It is never restarted
 //! itself, because a connection cannot be.
 
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use starling_metrics::Metric;
 use tokio::task::JoinSet;
 
 use super::io;
-use super::links::LinksMsg;
+use super::pool::LinksMsg;
 use super::mux::Ended;
 use super::mux::Mux;
 use crate::config::Timings;
@@ -26,7 +26,7 @@ use crate::supervision::FailureSignal;
 use crate::supervision::Handle;
 use crate::transport::wire::Closing;
 use crate::transport::wire::Decoder;
-use crate::transport::wire::limits;
+use crate::limits;
 
 /// What a link hears from its own tasks.
 pub(crate) enum LinkMsg {

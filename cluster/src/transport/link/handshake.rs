@@ -20,7 +20,7 @@ use crate::transport::wire::Hello;
 use crate::transport::wire::Party;
 use crate::transport::wire::WireError;
 use crate::transport::wire::encode;
-use crate::transport::wire::limits;
+use crate::limits;
 use crate::transport::wire::settle;
 
 /// A connection on which both ends have said hello.

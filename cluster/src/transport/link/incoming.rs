@@ -8,23 +8,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::halves;
+use super::stream_adapter;
 use super::mux::Mux;
 use super::mux::OpenError;
-use super::table::Deadline;
-use super::table::Entry;
-use super::table::Stage;
-use super::table::Table;
+use super::stream_table::Deadline;
+use super::stream_table::Entry;
+use super::stream_table::Stage;
+use super::stream_table::Table;
 use crate::transport::stream::Acceptor;
 use crate::transport::stream::Context;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 use crate::transport::stream::Incoming;
 use crate::transport::stream::Opened;
-use crate::transport::stream::StreamError;
+use crate::error::StreamError;
 use crate::transport::stream::StreamRx;
 use crate::transport::stream::StreamTx;
-use crate::transport::stream::inbox::Last;
+use crate::transport::stream::receive_queue::Last;
 use crate::transport::wire::Closing;
 use crate::transport::wire::Decoder;
 use crate::transport::wire::FailWhy;
@@ -32,7 +32,7 @@ use crate::transport::wire::Frame;
 use crate::transport::wire::OpenHead;
 use crate::transport::wire::StreamId;
 use crate::transport::wire::WireError;
-use crate::transport::wire::limits;
+use crate::limits;
 
 /// Frames that are taken under one lock before others may have it.
 const RUN: usize = 256;
@@ -182,7 +182,7 @@ impl Mux {
                 return None;
             }
         };
-        let (tx, rx, made) = halves::make(self, stream, context, deadline);
+        let (tx, rx, made) = stream_adapter::make(self, stream, context, deadline);
         let mut said = true;
         let taken = {
             let mut table = self.table();
@@ -202,7 +202,7 @@ impl Mux {
             return Some((tx, rx));
         }
         // The opener has gone, or is refused: what the halves say is about an id that it has given up.
-        halves::discard(tx, rx);
+        stream_adapter::discard(tx, rx);
         if !said {
             self.refuse(stream, Fault::new(FaultKind::Overloaded, "too many answers wait for this link"));
         }
@@ -225,7 +225,7 @@ impl Mux {
                 return Err(Violation("an accept of a stream that was not asked for"));
             }
             let Stage::Asking(asking) = std::mem::replace(&mut entry.stage, Stage::Open) else { return Ok(()) };
-            let (tx, rx, made) = halves::make(self, stream, &asking.context, asking.deadline);
+            let (tx, rx, made) = stream_adapter::make(self, stream, &asking.context, asking.deadline);
             entry.inbox = Some(made.inbox);
             entry.lane = Some(made.lane);
             (asking.answer, Opened { reply, tx, rx: rx.with_default_inactivity(&asking.context) })

@@ -2,8 +2,8 @@
 //!
 //! Run as tasks that the link's owner holds. Each returns why it ended. Never: knows what a frame means
 //! (that is [`super::incoming`]). Frames are put together while a write is in flight; an idle writer writes at once. One
-//! that has written just now lets the tasks that can run have a turn, until as many frames wait as [`super::pace`] says;
-//! it never waits for a timer. Bounds: about [`crate::transport::wire::limits::WRITE_COALESCE`] bytes put together, large payloads are
+//! that has written just now lets the tasks that can run have a turn, until as many frames wait as [`super::write_batching`] says;
+//! it never waits for a timer. Bounds: about [`crate::limits::WRITE_COALESCE`] bytes put together, large payloads are
 //! written without a copy.
 
 use std::future::poll_fn;
@@ -23,8 +23,8 @@ use tokio::time::interval;
 
 use super::mux::Ended;
 use super::mux::Mux;
-use super::outgoing::Batch;
-use super::pace::Pace;
+use super::write_queue::Batch;
+use super::write_batching::Pace;
 use crate::config::Timings;
 use crate::security::Connection;
 use crate::transport::wire::Closing;

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::layer::Routes;
 use crate::security::Tls;
 use crate::supervision::FailureSignal;
-use crate::transport::wire::limits;
+use crate::limits;
 
 /// A pause after the kernel refused an accept (no file descriptors left, say).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);

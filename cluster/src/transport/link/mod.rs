@@ -7,25 +7,25 @@
 //! (a tool's way in).
 
 mod actor;
-mod client;
-mod halves;
+mod control_client;
+mod stream_adapter;
 mod handshake;
 mod incoming;
 mod io;
 mod layer;
-mod links;
+mod pool;
 mod listener;
 mod mux;
-mod outgoing;
-mod pace;
-mod table;
+mod write_queue;
+mod write_batching;
+mod stream_table;
 
 #[cfg(test)]
 mod tests;
 
-pub use client::CONTROL_ENDPOINT;
-pub use client::ClientError;
-pub use client::ControlClient;
-pub use client::ControlEndpoint;
+pub use control_client::CONTROL_ENDPOINT;
+pub use control_client::ClientError;
+pub use control_client::ControlClient;
+pub use control_client::ControlEndpoint;
 pub(crate) use layer::LinkLayer;
 pub(crate) use layer::LinkSetup;

@@ -2,7 +2,7 @@
 //!
 //! Shared by the link's reader and writer, by openers, and by the halves of its streams. Never waits (but for room,
 //! when it opens) and never touches the socket: frames come in through [`super::incoming`] and leave through
-//! [`super::outgoing`]. Bounds, all of a link together [`limits::LINK_BYTES_MAX`]: at most
+//! [`super::write_queue`]. Bounds, all of a link together [`limits::LINK_BYTES_MAX`]: at most
 //! [`limits::STREAMS_PER_LINK_MAX`] streams; payloads that wait for the writer are reserved in `room`
 //! ([`limits::LINK_QUEUE_BYTES`]), answers are below [`limits::LINK_CONTROL_BYTES`]; unread frames are below a window a
 //! stream and [`limits::LINK_UNREAD_BYTES`] in all.
@@ -23,20 +23,20 @@ use tokio::sync::Semaphore;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
-use super::outgoing::Batch;
-use super::outgoing::Outgoing;
-use super::table::Asking;
-use super::table::Deadline;
-use super::table::Entry;
-use super::table::Stage;
-use super::table::Table;
+use super::write_queue::Batch;
+use super::write_queue::Outgoing;
+use super::stream_table::Asking;
+use super::stream_table::Deadline;
+use super::stream_table::Entry;
+use super::stream_table::Stage;
+use super::stream_table::Table;
 use crate::supervision::Tasks;
 use crate::transport::stream::Endpoints;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 use crate::transport::stream::Opened;
-use crate::transport::stream::StreamError;
-use crate::transport::stream::inbox::Last;
+use crate::error::StreamError;
+use crate::transport::stream::receive_queue::Last;
 use crate::transport::stream::window::Window;
 use crate::transport::wire::Closing;
 use crate::transport::wire::FailWhy;
@@ -44,7 +44,7 @@ use crate::transport::wire::Frame;
 use crate::transport::wire::Hello;
 use crate::transport::wire::OpenHead;
 use crate::transport::wire::StreamId;
-use crate::transport::wire::limits;
+use crate::limits;
 
 /// Why a link is over.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -23,15 +23,15 @@ use super::Opened;
 use super::StreamError;
 use super::StreamRx;
 use super::StreamTx;
-use super::channel::Outlet;
+use super::sender::Outlet;
 use super::gauges::OpenGuard;
-use super::inbox::Inbox;
-use super::inbox::Last;
-use super::lane::Lane;
-use super::reader::Feedback;
+use super::receive_queue::Inbox;
+use super::receive_queue::Last;
+use super::send_credits::Lane;
+use super::receiver::Feedback;
 use super::window::Window;
 use crate::supervision::Tasks;
-use crate::transport::wire::limits::FRAME_PAYLOAD_MAX;
+use crate::limits::FRAME_PAYLOAD_MAX;
 
 /// One direction seen from its sender: straight into the reader's queue.
 #[derive(Debug)]

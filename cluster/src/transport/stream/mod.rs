@@ -5,38 +5,36 @@
 //! both sides send frames under per-stream credits until each has ended. A stream that stops without an
 //! end is broken, never finished. Local streams are channels with the same semantics and no serialization.
 
-pub(crate) mod channel;
-mod context;
+pub(crate) mod sender;
 mod endpoints;
-mod fault;
 pub(crate) mod gauges;
-pub(crate) mod inbox;
-pub(crate) mod lane;
+pub(crate) mod receive_queue;
+pub(crate) mod send_credits;
 pub(crate) mod local;
-pub(crate) mod reader;
+pub(crate) mod receiver;
 pub(crate) mod window;
 
 #[cfg(test)]
 mod tests;
 
-pub use channel::StreamTx;
-pub use channel::TrySendError;
-pub use context::Context;
+pub use sender::StreamTx;
+pub use sender::TrySendError;
+pub use super::context::Context;
 pub use endpoints::Acceptor;
 pub use endpoints::Endpoints;
 pub use endpoints::Incoming;
 pub use endpoints::StreamHandler;
-pub use fault::Advice;
-pub use fault::Fault;
-pub use fault::FaultKind;
-pub use fault::Layer;
-pub use fault::StreamError;
-pub use reader::StreamRx;
+pub use crate::error::Advice;
+pub use crate::error::Fault;
+pub use crate::error::FaultKind;
+pub use crate::error::Layer;
+pub use crate::error::StreamError;
+pub use receiver::StreamRx;
 pub use starling_ids::baggage::Baggage;
 pub use starling_ids::baggage::BaggageError;
 
-pub use super::wire::limits::STREAM_WINDOW_BYTES;
-pub use super::wire::limits::STREAM_WINDOW_FRAMES;
+pub use crate::limits::STREAM_WINDOW_BYTES;
+pub use crate::limits::STREAM_WINDOW_FRAMES;
 
 use bytes::Bytes;
 

@@ -13,8 +13,8 @@ use super::local;
 use super::*;
 use crate::supervision::TaskOwner;
 use crate::supervision::Tasks;
-use crate::transport::wire::limits::STREAM_WINDOW_BYTES;
-use crate::transport::wire::limits::STREAM_WINDOW_FRAMES;
+use crate::limits::STREAM_WINDOW_BYTES;
+use crate::limits::STREAM_WINDOW_FRAMES;
 
 type Halves = (StreamTx, StreamRx);
 
@@ -272,7 +272,7 @@ async fn silence_and_deadlines_end_a_stream() {
 async fn a_frame_over_the_limit_is_refused_before_it_is_sent() {
     let mut setup = setup();
     let (_near, (tx, _rx)) = setup.pair(context()).await;
-    let large = Bytes::from(vec![0; crate::transport::wire::limits::FRAME_PAYLOAD_MAX + 1]);
+    let large = Bytes::from(vec![0; crate::limits::FRAME_PAYLOAD_MAX + 1]);
     assert!(matches!(tx.send(large).await, Err(StreamError::TooLarge { .. })));
 }
 

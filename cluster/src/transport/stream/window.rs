@@ -5,7 +5,7 @@
 //! the window passes once what lies unread takes no more than a quarter. A reader gives back what it took in portions
 //! of a quarter; what it holds back is below that, so no frame can wait for ever.
 
-use crate::transport::wire::limits;
+use crate::limits;
 
 /// The window of one direction, as its reader announced it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -15,7 +15,7 @@ use thiserror::Error;
 
 use super::Frame;
 use super::frame::StreamId;
-use super::limits;
+use crate::limits;
 
 /// Why bytes are not a frame. The link they came from is beyond repair.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

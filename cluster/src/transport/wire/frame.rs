@@ -7,9 +7,9 @@ use starling_ids::EndpointName;
 use starling_ids::Incarnation;
 use starling_ids::NodeId;
 
-use super::limits;
-use crate::transport::stream::Context;
-use crate::transport::stream::Fault;
+use crate::limits;
+use crate::transport::context::Context;
+use crate::error::Fault;
 
 /// The protocol versions this software speaks, lowest and highest.
 pub const PROTOCOL: (u16, u16) = (3, 3);

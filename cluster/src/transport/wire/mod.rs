@@ -6,7 +6,6 @@ mod codec;
 mod frame;
 #[cfg(test)]
 pub(crate) mod fuzz;
-pub mod limits;
 
 pub use codec::Decoder;
 pub use codec::WireError;

@@ -1,9 +1,9 @@
 //! Two nodes in one process over loopback: everything that a link promises.
 
 mod model;
-mod promises;
-mod rest;
-mod setup;
+mod flow_control;
+mod gauges;
+mod harness;
 
 use std::time::Duration;
 
@@ -13,21 +13,21 @@ use starling_ids::RequestId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
-use self::setup::*;
+use harness::*;
 use super::*;
 use crate::config::Timings;
 use crate::security::ClusterKey;
 use crate::security::Tls;
 use crate::transport::stream::Context;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 use crate::transport::stream::Opened;
-use crate::transport::stream::StreamError;
+use crate::error::StreamError;
 use crate::transport::wire::Hello;
 use crate::transport::wire::OpenHead;
 use crate::transport::wire::Party;
-use crate::transport::wire::limits;
-use crate::transport::wire::limits::STREAM_WINDOW_FRAMES;
+use crate::limits;
+use crate::limits::STREAM_WINDOW_FRAMES;
 
 #[tokio::test]
 async fn streams_work_in_both_directions_over_one_link() {

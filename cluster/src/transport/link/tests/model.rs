@@ -17,21 +17,21 @@ use futures::future::BoxFuture;
 use starling_ids::Incarnation;
 use starling_ids::RequestId;
 
-use super::setup::endpoint;
-use super::setup::id;
+use super::harness::endpoint;
+use super::harness::id;
 use crate::supervision::TaskOwner;
 use crate::supervision::Tasks;
 use crate::transport::link::mux::Ended;
 use crate::transport::link::mux::Mux;
 use crate::transport::link::mux::OpenError;
-use crate::transport::link::outgoing::Batch;
+use crate::transport::link::write_queue::Batch;
 use crate::transport::stream::Context;
 use crate::transport::stream::Endpoints;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::error::Fault;
+use crate::error::FaultKind;
 use crate::transport::stream::Incoming;
 use crate::transport::stream::Opened;
-use crate::transport::stream::StreamError;
+use crate::error::StreamError;
 use crate::transport::stream::StreamHandler;
 use crate::transport::stream::StreamRx;
 use crate::transport::stream::StreamTx;
@@ -45,8 +45,8 @@ use crate::transport::wire::OpenHead;
 use crate::transport::wire::Party;
 use crate::transport::wire::encode;
 use crate::transport::wire::fuzz;
-use crate::transport::wire::limits;
-use crate::transport::wire::limits::STREAM_WINDOW_FRAMES;
+use crate::limits;
+use crate::limits::STREAM_WINDOW_FRAMES;
 
 /// Keeps what wants in until the test decides.
 #[derive(Default, Clone)]

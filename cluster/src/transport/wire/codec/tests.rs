@@ -10,9 +10,9 @@ use starling_ids::NodeId;
 use starling_ids::RequestId;
 
 use super::*;
-use crate::transport::stream::Context;
-use crate::transport::stream::Fault;
-use crate::transport::stream::FaultKind;
+use crate::transport::context::Context;
+use crate::error::Fault;
+use crate::error::FaultKind;
 use crate::transport::wire::Closing;
 use crate::transport::wire::FailWhy;
 use crate::transport::wire::Hello;
