@@ -257,7 +257,7 @@ impl Mesh {
         context: Context,
         body: Bytes,
     ) -> Result<Opened, StreamError> {
-        let opened = self.try_open((node, incarnation), endpoint, context, body).await;
+        let opened = self.try_open(node, incarnation, endpoint, context, body).await;
         if let Err(error) = &opened {
             error.count();
         }
@@ -266,7 +266,7 @@ impl Mesh {
 
     async fn try_open(
         &self,
-        (node, incarnation): (&NodeId, Incarnation),
+        node: &NodeId, incarnation: Incarnation,
         endpoint: &EndpointName,
         context: Context,
         body: Bytes,
@@ -282,7 +282,7 @@ impl Mesh {
                 metrics::counter!(Metric::StaleRefused.name(), "what" => "stream").increment(1);
                 Err(StreamError::Stale { node: node.clone(), wanted: incarnation, current })
             }
-            Some(_) if local => local::open(&inner.endpoints, &inner.handlers, node, (endpoint, context, body)).await,
+            Some(_) if local => local::open(&inner.endpoints, &inner.handlers, node, endpoint, context, body).await,
             Some(_) => {
                 inner.links.open(node, incarnation, OpenHead { endpoint: endpoint.clone(), context }, body).await
             }

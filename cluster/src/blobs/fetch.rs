@@ -53,7 +53,7 @@ pub(super) async fn fetch(blobs: &Blobs, digest: BlobDigest, last: &Mutex<String
     for round in 0_u32.. {
         let heard = Heard::new(BESIDE_AFTER);
         let ask = |(node, incarnation): Holder, heard| async move {
-            let outcome = from(blobs, (&node, incarnation), digest, heard).await;
+            let outcome = from(blobs, &node, incarnation, digest, heard).await;
             outcome.map_err(|error| {
                 tracing::debug!(%node, %digest, %error, "blob not fetched");
                 *lock(last) = format!("{node}: {error}");
@@ -160,7 +160,7 @@ fn others<'a>(snapshot: &'a Snapshot, own: &'a NodeId) -> impl Iterator<Item = &
 
 async fn from(
     blobs: &Blobs,
-    (node, incarnation): (&NodeId, Incarnation),
+    node: &NodeId, incarnation: Incarnation,
     digest: BlobDigest,
     heard: &Heard,
 ) -> Result<Bytes, StreamError> {

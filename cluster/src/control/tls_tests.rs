@@ -75,7 +75,7 @@ async fn start(
     key: &ClusterKey,
     name: &str,
     folder: &Path,
-    (bind, advertise): (SocketAddr, SocketAddr),
+    bind: SocketAddr, advertise: SocketAddr,
     other: Option<SocketAddr>,
 ) -> Mesh {
     let advertise = Some(advertise);
@@ -114,8 +114,8 @@ impl Two {
         let (key, folder, frozen) = (ClusterKey::generate(), tempfile::tempdir().unwrap(), watch::Sender::new(false));
         let (of_a, of_b) = (free_port(), free_port());
         let pipes = [pipe(of_a, frozen.subscribe()).await, pipe(of_b, frozen.subscribe()).await];
-        let b = start(&key, "tb", folder.path(), (of_b, pipes[1].outer), None).await;
-        let a = start(&key, "ta", folder.path(), (of_a, pipes[0].outer), Some(pipes[1].outer)).await;
+        let b = start(&key, "tb", folder.path(), of_b, pipes[1].outer, None).await;
+        let a = start(&key, "ta", folder.path(), of_a, pipes[0].outer, Some(pipes[1].outer)).await;
         let mut watch = a.watch();
         let known = watch.wait_for(|snapshot| snapshot.node(b.node()).is_some());
         tokio::time::timeout(WAIT, known).await.expect("a sees b").unwrap();

@@ -170,7 +170,7 @@ pub(super) fn compare(
     ours: &Tally,
     buckets: &[u8],
     after: Option<&NodeId>,
-    (theirs, more): (&[Entry], bool),
+    theirs: &[Entry], more: bool,
 ) -> (Vec<Entry>, Vec<Entry>) {
     let newer = theirs.iter().filter(|entry| ours.stamp(&entry.node).is_none_or(|stamp| stamp < entry.stamp));
     let newer: Vec<Entry> = newer.cloned().collect();

@@ -133,13 +133,13 @@ impl Pulls {
                 helper = None;
             }
         }
-        groups.into_iter().map(|group| self.start(core, group, ticket, now)).collect()
+        groups.into_iter().map(|(peer, vital, nodes)| self.start(core, peer, vital, nodes, ticket, now)).collect()
     }
 
     fn start(
         &mut self,
         core: &DirectoryCore,
-        (peer, vital, nodes): (NodeId, bool, Vec<NodeId>),
+        peer: NodeId, vital: bool, nodes: Vec<NodeId>,
         ticket: &mut u64,
         now: Duration,
     ) -> (u64, NodeId, Ask) {
@@ -181,7 +181,7 @@ impl Pulls {
     pub(super) fn answered(
         &mut self,
         core: &DirectoryCore,
-        (ticket, served): (u64, usize),
+        ticket: u64, served: usize,
         rng: &mut StdRng,
         now: Duration,
     ) {

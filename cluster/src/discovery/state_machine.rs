@@ -206,7 +206,7 @@ impl DirectoryEngine {
             None if of_sync => self.sync = None,
             Some(Told::Patches { served, patches }) if self.pulls.asked(ticket).is_some() => {
                 patches.into_iter().for_each(|patch| self.offer(patch));
-                self.pulls.answered(&self.core, (ticket, served as usize), &mut self.rng, now);
+                self.pulls.answered(&self.core, ticket, served as usize, &mut self.rng, now);
                 metrics::counter!(Metric::DirectoryPulls.name(), "outcome" => "answered").increment(1);
             }
             _ => {
@@ -251,8 +251,7 @@ impl DirectoryEngine {
                 !sync.buckets.is_empty()
             }
             Told::Entries(entries, more) if sync.pages > 0 => {
-                let page = (entries.as_slice(), more);
-                let (newer, lacking) = protocol::compare(self.core.tally(), &sync.buckets, sync.after.as_ref(), page);
+                let (newer, lacking) = protocol::compare(self.core.tally(), &sync.buckets, sync.after.as_ref(), entries.as_slice(), more);
                 newer.iter().for_each(|entry| self.learn(entry, &sync.peer, now));
                 for hint in lacking.chunks(ENTRIES_MAX) {
                     self.ask(sync.peer.clone(), Ask::Hint(hint.to_vec()));

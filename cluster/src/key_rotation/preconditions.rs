@@ -111,7 +111,7 @@ impl Step {
 pub(super) fn outcome(
     node: NodeId,
     wanted: &RingView,
-    (before, after): (RingView, RingView),
+    before: RingView, after: RingView,
     not_kept: Option<String>,
 ) -> NodeRing {
     let other = (after != *wanted).then(|| {
@@ -178,7 +178,7 @@ mod tests {
         let wanted = RingView::from(&first.add(key(2)).unwrap());
         let node = || NodeId::new("b").unwrap();
         let row = |after: &RingView, not_kept: Option<&str>| {
-            outcome(node(), &wanted, (RingView::from(&first), after.clone()), not_kept.map(str::to_owned)).fault
+            outcome(node(), &wanted, RingView::from(&first), after.clone(), not_kept.map(str::to_owned)).fault
         };
         assert_eq!(row(&wanted, None), None);
         assert!(row(&wanted, Some("disk full")).is_some_and(|fault| fault.contains("disk full")));

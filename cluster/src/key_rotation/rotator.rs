@@ -75,7 +75,7 @@ impl KeyRoller {
     pub(crate) fn new(
         node: NodeId,
         keys: Keys,
-        (caller, ops): (Caller, &Ops),
+        caller: Caller, ops: &Ops,
         snapshots: watch::Receiver<Arc<Snapshot>>,
     ) -> Self {
         protocol::serve(ops, &keys);
@@ -98,7 +98,7 @@ impl KeyRoller {
     pub async fn list(&self) -> Vec<NodeRing> {
         let others = self.ask_others(false).await;
         let own = self.ring();
-        self.with_own(others, (own.clone(), own), None)
+        self.with_own(others, own.clone(), own, None)
     }
 
     /// Accepts one more key everywhere; `None` makes a new one.
@@ -135,11 +135,11 @@ impl KeyRoller {
             // An answer may come with the second try, from a node that has taken the ring with the first.
             let before = previous_views.get(&other.node).cloned().or(other.before);
             match (before, other.after) {
-                (Some(before), Some(after)) => outcome(other.node, &wanted, (before, after), other.fault),
+                (Some(before), Some(after)) => outcome(other.node, &wanted, before, after, other.fault),
                 (before, after) => NodeRing { node: other.node, before, after, fault: other.fault },
             }
         });
-        Ok(Rolled { key, nodes: self.with_own(others.collect(), (before, wanted), not_kept) })
+        Ok(Rolled { key, nodes: self.with_own(others.collect(), before, wanted, not_kept) })
     }
 
     /// Changes the ring of this node on a thread that may block.
@@ -154,10 +154,10 @@ impl KeyRoller {
     fn with_own(
         &self,
         mut nodes: Vec<NodeRing>,
-        (before, after): (RingView, RingView),
+        before: RingView, after: RingView,
         not_kept: Option<String>,
     ) -> Vec<NodeRing> {
-        nodes.push(outcome(self.0.node.clone(), &after.clone(), (before, after), not_kept));
+        nodes.push(outcome(self.0.node.clone(), &after.clone(), before, after, not_kept));
         nodes.sort_by(|a, b| a.node.cmp(&b.node));
         nodes
     }

@@ -154,7 +154,7 @@ impl Gossip {
     fn new(args: ThreadArgs) -> io::Result<Self> {
         let ThreadArgs { identity, generation, socket, keys, cluster, seeds, view, observer } = args;
         let Some(node) = identity.node.clone() else { return Err(io::Error::other("a member needs a name")) };
-        let socket = SealedSocket::new(&socket, &keys, &cluster, (&node, identity.incarnation))?;
+        let socket = SealedSocket::new(&socket, &keys, &cluster, &node, identity.incarnation)?;
         Ok(Self {
             driver: Driver::new(identity, rand::random(), Duration::ZERO),
             socket,

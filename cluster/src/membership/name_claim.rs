@@ -78,7 +78,7 @@ pub async fn claim(claim: Claim<'_>) -> Result<Incarnation, ClaimError> {
     if seeds.is_empty() {
         return Ok(incarnation);
     }
-    let mut socket = SealedSocket::new(claim.socket, claim.keys, claim.cluster, (claim.node, incarnation))?;
+    let mut socket = SealedSocket::new(claim.socket, claim.keys, claim.cluster, claim.node, incarnation)?;
     let started = Instant::now();
     let mut until = started + SILENCE;
     let mut rival = None;

@@ -71,7 +71,7 @@ impl SealedSocket {
         socket: &StdSocket,
         keys: &Keys,
         cluster: &str,
-        (node, incarnation): (&NodeId, Incarnation),
+        node: &NodeId, incarnation: Incarnation,
     ) -> io::Result<Self> {
         let mut ring = keys.watch();
         let seal_keys = ring.borrow_and_update().seal_keys();
@@ -184,7 +184,7 @@ mod tests {
         let socket = StdSocket::bind(bind).expect("binds");
         let address = socket.local_addr().expect("address");
         let node = NodeId::new(name).expect("name");
-        (SealedSocket::new(&socket, keys, "c", (&node, Incarnation(1))).expect("opens"), address)
+        (SealedSocket::new(&socket, keys, "c", &node, Incarnation(1)).expect("opens"), address)
     }
 
     async fn heard(socket: &mut SealedSocket) -> (SocketAddr, Vec<u8>) {

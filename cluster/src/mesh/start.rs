@@ -83,7 +83,7 @@ impl Start {
         let membership = MembershipHandle::default();
         let sessions = SessionsHandle::new(self.config.name.clone(), self.incarnation, ops.clone(), directory.watch());
         let handlers = start_handlers(&root).await?;
-        let setup = self.link_setup(&endpoints, &handlers, (&directory, &membership), &sessions);
+        let setup = self.link_setup(&endpoints, &handlers, &directory, &membership, &sessions);
         let links = LinkLayer::start(&root, setup).await?;
         // It only guards against misconfiguration: TLS has authenticated both ends before, under keys that may be rolled.
         root.add(sessions_child(&sessions, CLUSTER.to_owned(), self.session_dial())).await?;
@@ -148,7 +148,7 @@ impl Start {
     }
 
     fn key_roller(&self, caller: &Caller, ops: &Ops, directory: &DirectoryHandle) -> KeyRoller {
-        KeyRoller::new(self.config.name.clone(), self.tls.keys().clone(), (caller.clone(), ops), directory.watch())
+        KeyRoller::new(self.config.name.clone(), self.tls.keys().clone(), caller.clone(), ops, directory.watch())
     }
 
     fn keeper(&self, caller: &Caller, directory: &DirectoryHandle) -> ChildSpec {
@@ -176,7 +176,7 @@ impl Start {
         &self,
         endpoints: &Endpoints,
         handlers: &Tasks,
-        (directory, membership): (&DirectoryHandle, &MembershipHandle),
+        directory: &DirectoryHandle, membership: &MembershipHandle,
         sessions: &SessionsHandle,
     ) -> LinkSetup {
         let (for_reach, for_sessions, membership) = (directory.clone(), sessions.clone(), membership.clone());

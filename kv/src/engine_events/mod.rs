@@ -199,8 +199,8 @@ impl Adapter {
                 break;
             }
             let before = place.before;
-            place = self.store(*hash, parent, tokens, (tier, place));
-            self.announce(hash, (before, tokens.len()), &mut chain, out);
+            place = self.store(*hash, parent, tokens, tier, place);
+            self.announce(hash, before, tokens.len(), &mut chain, out);
             parent = Some(*hash);
         }
         chain.end(out);
@@ -245,7 +245,7 @@ impl Adapter {
         hash: EngineHash,
         parent: Option<EngineHash>,
         tokens: &[TokenId],
-        (tier, place): (Tier, Place),
+        tier: Tier, place: Place,
     ) -> Place {
         if let Some(known) = self.known.get_mut(&hash) {
             known.holds[tier as usize] = known.holds[tier as usize].saturating_add(1);
@@ -275,7 +275,7 @@ impl Adapter {
     fn announce(
         &mut self,
         hash: &EngineHash,
-        (before, theirs): (Before, usize),
+        before: Before, theirs: usize,
         chain: &mut Chain,
         out: &mut Vec<KvEvent>,
     ) {

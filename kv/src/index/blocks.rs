@@ -196,7 +196,7 @@ impl Blocks {
             (false, false) => self.heads.insert(Print::of(hash), new, &self.pages),
             (false, true) => {}
         }
-        self.pages.copy_holders((number, at), (to, place), gone);
+        self.pages.copy_holders(number, at, to, place, gone);
         new
     }
 

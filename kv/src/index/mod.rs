@@ -200,14 +200,14 @@ impl PrefixIndex {
         let below = |tier| Cache { tier, ..cache };
         match event {
             KvEvent::StoredBelow { tier, parent, blocks } => {
-                self.apply_stored(id, given, below(*tier), (*parent, blocks))
+                self.apply_stored(id, given, below(*tier), *parent, blocks)
             }
             KvEvent::RemovedBelow { tier, blocks } => {
                 let holder = self.holder(id, given, cache.rank)?;
                 self.remove(holder, *tier, blocks).map_err(|Retired| update::unknown(id))
             }
             KvEvent::ClearedBelow { tier } => self.apply_in(id, given, below(*tier), &KvEvent::Cleared),
-            KvEvent::Stored { parent, blocks } => self.apply_stored(id, given, cache, (*parent, blocks)),
+            KvEvent::Stored { parent, blocks } => self.apply_stored(id, given, cache, *parent, blocks),
             KvEvent::Removed { blocks } => {
                 let holder = self.holder(id, given, cache.rank)?;
                 self.remove(holder, cache.tier, blocks).map_err(|Retired| update::unknown(id))
@@ -221,7 +221,7 @@ impl PrefixIndex {
         id: &WorkerId,
         given: Incarnation,
         cache: Cache,
-        (parent, blocks): (Option<BlockHash>, &[BlockHash]),
+        parent: Option<BlockHash>, blocks: &[BlockHash],
     ) -> Result<Applied, IndexError> {
         let holder = self.holder(id, given, cache.rank)?;
         let mut applied = self.store(holder, cache.tier, parent, blocks).map_err(|Retired| update::unknown(id))?;

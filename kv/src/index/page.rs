@@ -179,7 +179,7 @@ impl Page {
     }
 
     /// Says who holds a block below the device.
-    pub(super) fn set_lower(&mut self, at: usize, (host, disk): (u64, u64)) {
+    pub(super) fn set_lower(&mut self, at: usize, host: u64, disk: u64) {
         let lower = self.lower_mut();
         (lower.host[at], lower.disk[at]) = (host, disk);
     }
@@ -226,9 +226,9 @@ impl Page {
     /// Takes a holder out of `len` places from `at` on: the places where it was one on this tier, those of them where it is none
     /// on any now, and those that nobody of `held` holds any more.
     #[inline]
-    pub(super) fn take_tier(&mut self, tier: Tier, (at, len): (usize, usize), bit: u64, held: u64) -> (u64, u64, u64) {
+    pub(super) fn take_tier(&mut self, tier: Tier, at: usize, len: usize, bit: u64, held: u64) -> (u64, u64, u64) {
         if tier != Tier::Device || self.lower.is_some() {
-            return self.take_each(tier, (at, len), bit, held);
+            return self.take_each(tier, at, len, bit, held);
         }
         let (mut taken, mut empty) = (0, 0);
         for (k, holders) in self.device[at..at + len].iter_mut().enumerate() {
@@ -240,7 +240,7 @@ impl Page {
         (taken, taken, empty & taken)
     }
 
-    fn take_each(&mut self, tier: Tier, (at, len): (usize, usize), bit: u64, held: u64) -> (u64, u64, u64) {
+    fn take_each(&mut self, tier: Tier, at: usize, len: usize, bit: u64, held: u64) -> (u64, u64, u64) {
         let (mut taken, mut gone, mut empty) = (0, 0, 0);
         for at in at..at + len {
             if !self.take(tier, at, bit) {
@@ -431,7 +431,7 @@ impl Pages {
     }
 
     /// Gives a place the holders of another, without those in `gone`.
-    pub(super) fn copy_holders(&mut self, (from, at): (u32, usize), (to, place): (u32, usize), gone: u64) {
+    pub(super) fn copy_holders(&mut self, from: u32, at: usize, to: u32, place: usize, gone: u64) {
         let page = self.get(from);
         let device = page.device[at] & !gone;
         let lower = page.lower.as_ref().map_or((0, 0), |lower| (lower.host[at] & !gone, lower.disk[at] & !gone));
@@ -439,7 +439,7 @@ impl Pages {
         let Some(page) = self.get_mut(to) else { return };
         page.device[place] = device;
         if lower != (0, 0) {
-            page.set_lower(place, lower);
+            page.set_lower(place, lower.0, lower.1);
         }
         *page.touched.get_mut() |= touched << place;
         if place % SEGMENT == SEGMENT - 1 {

@@ -285,7 +285,7 @@ impl Shard {
             hashes,
             wanted,
             |shard, some| prints(some, |print| shard.lanes[target.lane].table.warm(print)),
-            |shard, some, prints| shard.remove_some(target, (some, prints), &mut last, &mut empty),
+            |shard, some, prints| shard.remove_some(target, some, prints, &mut last, &mut empty),
         );
         self.blocks.bury(empty.0, empty.1);
         self.lanes[target.lane].ledgers[target.tier as usize].blocks -= written.pairs;
@@ -300,7 +300,7 @@ impl Shard {
     fn remove_some(
         &mut self,
         target: Target,
-        (hashes, prints): (&[BlockHash], &[Print]),
+        hashes: &[BlockHash], prints: &[Print],
         last: &mut Option<Place>,
         empty: &mut (u32, u64),
     ) -> usize {
@@ -329,7 +329,7 @@ impl Shard {
             let Some(page) = blocks.pages.get_mut(number) else { return removed };
             let run = page.run_down(at, &hashes[k..]);
             *last = Some(place + 1 - run as u32);
-            let (taken, gone, unheld) = page.take_tier(tier, (at + 1 - run, run), bit, held);
+            let (taken, gone, unheld) = page.take_tier(tier, at + 1 - run, run, bit, held);
             empty.1 |= unheld;
             removed += taken.count_ones() as usize;
             ones(taken).for_each(|here| digests.toggle(hashes[k + at - here]));

@@ -124,13 +124,13 @@ impl PrefixIndex {
             if inventory.is_empty() { None } else { self.on(shard, |shard| Ok(shard.open_lane(false))).ok().flatten() };
         let Some((lane, generation)) = spare else {
             // Every lane is in use, or there is nothing to fill one with: the rank has none for a moment.
-            let removed = self.swap(id, given, cache.rank, (old, None))?;
+            let removed = self.swap(id, given, cache.rank, old, None)?;
             let holder = self.holder(id, given, cache.rank)?;
             return Ok(Applied { removed, ..self.fill(holder, cache.tier, inventory).map_err(|Retired| unknown(id))? });
         };
         let new = Holder { lane: (shard * LANES + lane) as u32, generation };
         let filled = self.fill(new, cache.tier, inventory).map_err(|Retired| unknown(id));
-        let swapped = filled.and_then(|filled| Ok((self.swap(id, given, cache.rank, (old, Some(new)))?, filled)));
+        let swapped = filled.and_then(|filled| Ok((self.swap(id, given, cache.rank, old, Some(new))?, filled)));
         let (removed, filled) =
             swapped.inspect_err(|_| self.retire(shard, Target { lane, generation, ..old_target }))?;
         Ok(Applied { removed, ..filled })
@@ -142,7 +142,7 @@ impl PrefixIndex {
         id: &WorkerId,
         given: Incarnation,
         rank: u16,
-        (old, new): (Holder, Option<Holder>),
+        old: Holder, new: Option<Holder>,
     ) -> Result<usize, IndexError> {
         let mut registry = self.registry_mut();
         if registry.find(id, given, rank)? != Some(old) {

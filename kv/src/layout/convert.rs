@@ -67,17 +67,25 @@ impl KvLayout {
     }
 
     /// Number of an element: key (0) or value (1) of a head of this shard.
-    fn element(&self, layer: usize, kv: usize, token: usize, head: usize) -> (usize, usize) {
+    fn element(&self, layer: usize, kv: usize, token: usize, head: usize) -> StridedRow {
         let (heads, dim, tokens) = (self.kv_heads as usize, self.head_dim as usize, self.block_tokens as usize);
-        match self.order {
+        let (start, stride) = match self.order {
             KvOrder::LayerKvTokenHeadDim => ((((layer * 2 + kv) * tokens + token) * heads + head) * dim, 1),
             KvOrder::LayerKvHeadTokenDim => ((((layer * 2 + kv) * heads + head) * tokens + token) * dim, 1),
             KvOrder::LayerHeadKeysTransposed => {
                 let at = (layer * heads + head) * 2 * tokens * dim;
                 if kv == 0 { (at + token, tokens) } else { (at + (tokens + token) * dim, 1) }
             }
-        }
+        };
+        StridedRow { start, stride }
     }
+}
+
+/// Position of one head's key or value vector within a block, in elements.
+#[derive(Clone, Copy)]
+struct StridedRow {
+    start: usize,
+    stride: usize,
 }
 
 /// Copies `tokens` tokens of the heads that both shards have, and says how many heads these are.
@@ -109,7 +117,7 @@ pub fn convert(
                 for token in 0..tokens {
                     let read = from.element(layer, kv, source.token + token, head - from.first_head());
                     let write = to.element(layer, kv, target.token + token, head - to.first_head());
-                    copy_row(source.bytes, read, target.bytes, write, (from.head_dim as usize, from.dtype.bytes()));
+                    copy_row(source.bytes, read, target.bytes, write, from.head_dim as usize, from.dtype.bytes());
                 }
             }
         }
@@ -120,18 +128,19 @@ pub fn convert(
 /// One row of a head: `dim` numbers, each so many numbers behind the one before.
 fn copy_row(
     source: &[u8],
-    (read, read_step): (usize, usize),
+    read: StridedRow,
     target: &mut [u8],
-    (write, write_step): (usize, usize),
-    (dim, width): (usize, usize),
+    write: StridedRow,
+    dim: usize,
+    width: usize,
 ) {
-    if read_step == 1 && write_step == 1 {
-        let (from, to) = (read * width, write * width);
+    if read.stride == 1 && write.stride == 1 {
+        let (from, to) = (read.start * width, write.start * width);
         target[to..to + dim * width].copy_from_slice(&source[from..from + dim * width]);
         return;
     }
     for d in 0..dim {
-        let (from, to) = ((read + d * read_step) * width, (write + d * write_step) * width);
+        let (from, to) = ((read.start + d * read.stride) * width, (write.start + d * write.stride) * width);
         target[to..to + width].copy_from_slice(&source[from..from + width]);
     }
 }
@@ -143,7 +152,7 @@ mod tests {
     use super::*;
     use crate::layout::KvDtype;
 
-    fn layout(order: KvOrder, block_tokens: u32, (tp_rank, tp_size): (u32, u32)) -> KvLayout {
+    fn layout(order: KvOrder, block_tokens: u32, tp_rank: u32, tp_size: u32) -> KvLayout {
         let (layers, head_dim, dtype) = (2, 2, KvDtype::F16);
         KvLayout { layers, kv_heads: 4 / tp_size, head_dim, dtype, block_tokens, order, tp_rank, tp_size }
     }
@@ -162,9 +171,9 @@ mod tests {
                     continue;
                 };
                 for token in 0..layout.block_tokens as usize {
-                    let (at, step) = layout.element(layer, kv, token, own);
+                    let StridedRow { start, stride } = layout.element(layer, kv, token, own);
                     for d in 0..2 {
-                        let place = (at + d * step) * 2;
+                        let place = (start + d * stride) * 2;
                         bytes[place] = (layer * 16 + kv * 8 + head * 2 + d) as u8;
                         bytes[place + 1] = (first_token + token) as u8;
                     }
@@ -176,7 +185,7 @@ mod tests {
 
     #[test]
     fn orders_are_those_of_their_names() {
-        let small = |order| KvLayout { layers: 1, kv_heads: 2, dtype: KvDtype::F8E4m3, ..layout(order, 3, (0, 2)) };
+        let small = |order| KvLayout { layers: 1, kv_heads: 2, dtype: KvDtype::F8E4m3, ..layout(order, 3, 0, 2) };
         // Key of (token, head, dim) as token, head, dim digits; values carry an 8 in front of the token.
         let mut tokens_first = Vec::new();
         for kv in [0, 100] {
@@ -211,7 +220,7 @@ mod tests {
             .collect()
     }
 
-    fn one_number(block_tokens: u32, (tp_rank, tp_size): (u32, u32)) -> KvLayout {
+    fn one_number(block_tokens: u32, tp_rank: u32, tp_size: u32) -> KvLayout {
         let (layers, head_dim, dtype) = (1, 1, KvDtype::F8E4m3);
         KvLayout { layers, kv_heads: 4 / tp_size, head_dim, dtype, block_tokens, order: ORDERS[0], tp_rank, tp_size }
     }
@@ -227,10 +236,10 @@ mod tests {
         assert_eq!(share((3, 4)), [3, 13, 103, 113]);
         for (from_size, to_size) in sizes.iter().flat_map(|from| sizes.map(|to| (*from, to))) {
             for rank in 0..to_size {
-                let to = one_number(2, (rank, to_size));
+                let to = one_number(2, rank, to_size);
                 let (mut bytes, mut heads) = (vec![255; to.block_bytes()], 0);
                 for from_rank in 0..from_size {
-                    let (from, source) = (one_number(2, (from_rank, from_size)), share((from_rank, from_size)));
+                    let (from, source) = (one_number(2, from_rank, from_size), share((from_rank, from_size)));
                     let source = Piece { layout: &from, bytes: source.as_slice(), token: 0 };
                     let mut target = Piece { layout: &to, bytes: bytes.as_mut_slice(), token: 0 };
                     heads += convert(&source, &mut target, 2).expect("converts");
@@ -242,7 +251,7 @@ mod tests {
 
     #[test]
     fn small_blocks_become_a_large_one_and_again_small_ones() {
-        let (small, large) = (one_number(2, (0, 1)), one_number(4, (0, 1)));
+        let (small, large) = (one_number(2, 0, 1), one_number(4, 0, 1));
         let mut bytes = vec![255; large.block_bytes()];
         for first in [0, 2] {
             let source = digits(first..first + 2, 0..4);
@@ -263,7 +272,7 @@ mod tests {
 
     #[test]
     fn xfr_09_a_difference_is_converted_or_refused_by_name() {
-        let ours = layout(ORDERS[0], 16, (0, 1));
+        let ours = layout(ORDERS[0], 16, 0, 1);
         let names = |verdict: Verdict| match verdict {
             Verdict::Equal => (true, vec![]),
             Verdict::Convertible(differ) => (true, differ.into_iter().map(|mismatch| mismatch.field).collect()),
@@ -271,17 +280,17 @@ mod tests {
         };
         let of = |theirs: KvLayout| names(ours.verdict(&theirs));
         assert_eq!(of(ours), (true, vec![]));
-        assert_eq!(of(layout(ORDERS[2], 16, (0, 1))), (true, vec!["order"]));
-        assert_eq!(of(layout(ORDERS[0], 32, (0, 1))), (true, vec!["block_tokens"]));
-        assert_eq!(of(layout(ORDERS[0], 24, (0, 1))), (false, vec!["block_tokens"]));
-        assert_eq!(of(layout(ORDERS[0], 16, (1, 2))), (true, vec!["kv_heads", "tp_rank", "tp_size"]));
+        assert_eq!(of(layout(ORDERS[2], 16, 0, 1)), (true, vec!["order"]));
+        assert_eq!(of(layout(ORDERS[0], 32, 0, 1)), (true, vec!["block_tokens"]));
+        assert_eq!(of(layout(ORDERS[0], 24, 0, 1)), (false, vec!["block_tokens"]));
+        assert_eq!(of(layout(ORDERS[0], 16, 1, 2)), (true, vec!["kv_heads", "tp_rank", "tp_size"]));
         assert_eq!(of(KvLayout { dtype: KvDtype::Bf16, ..ours }), (false, vec!["dtype"]));
         assert_eq!(of(KvLayout { layers: 3, ..ours }), (false, vec!["layers"]));
         assert_eq!(of(KvLayout { kv_heads: 8, ..ours }), (false, vec!["kv_heads"]));
-        let (two, three) = (layout(ORDERS[0], 16, (0, 2)), KvLayout { kv_heads: 4, tp_size: 3, ..ours });
+        let (two, three) = (layout(ORDERS[0], 16, 0, 2), KvLayout { kv_heads: 4, tp_size: 3, ..ours });
         assert!(!names(two.verdict(&three)).0);
-        assert!(ours.differs_in_order_alone(&layout(ORDERS[2], 16, (0, 1))) && !ours.differs_in_order_alone(&ours));
-        assert!(!ours.differs_in_order_alone(&layout(ORDERS[2], 32, (0, 1))));
+        assert!(ours.differs_in_order_alone(&layout(ORDERS[2], 16, 0, 1)) && !ours.differs_in_order_alone(&ours));
+        assert!(!ours.differs_in_order_alone(&layout(ORDERS[2], 32, 0, 1)));
         let source = vec![0; 10];
         let mut target = vec![0; ours.block_bytes()];
         let source = Piece { layout: &ours, bytes: source.as_slice(), token: 0 };
@@ -298,12 +307,12 @@ mod tests {
             from_tp in prop::sample::select(vec![1u32, 2, 4]), to_tp in prop::sample::select(vec![1u32, 2, 4]),
         ) {
             for rank in 0..to_tp {
-                let to = layout(ORDERS[to_order], to_tokens, (rank, to_tp));
+                let to = layout(ORDERS[to_order], to_tokens, rank, to_tp);
                 for block in 0..16 / to_tokens as usize {
                     let first = block * to_tokens as usize;
                     let mut bytes = vec![0xff; to.block_bytes()];
                     for from_rank in 0..from_tp {
-                        let from = layout(ORDERS[from_order], from_tokens, (from_rank, from_tp));
+                        let from = layout(ORDERS[from_order], from_tokens, from_rank, from_tp);
                         for from_first in (0..16).step_by(from_tokens as usize) {
                             let begin = first.max(from_first);
                             let end = (first + to_tokens as usize).min(from_first + from_tokens as usize);

@@ -52,7 +52,7 @@ fn runs(pages: PageList<'_>, segment: &Segment) -> Vec<Range<u64>> {
 pub(crate) fn send_segment(
     fd: BorrowedFd<'_>,
     head: &[u8],
-    (region, pages): (&Region, PageList<'_>),
+    region: &Region, pages: PageList<'_>,
     segment: &Segment,
     bounds: &impl Bounds,
 ) -> Result<(), TransferError> {

@@ -307,7 +307,7 @@ impl Connection {
                 return send(self.fd.as_fd(), &answer(Err(&refusal.into()), 0), &bounds);
             }
             let go = answer(Ok(()), segment.bytes);
-            send_segment(self.fd.as_fd(), &go, (&region, &request.pages), &segment, &bounds)?;
+            send_segment(self.fd.as_fd(), &go, &region, &request.pages, &segment, &bounds)?;
         }
         // What was read after the last look counts only if the lease still runs.
         match granted.alive(Instant::now()) {

@@ -136,7 +136,7 @@ fn pull(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &Progres
 
 fn push(socket: &OwnedFd, batch: &Batch, local: PageList<'_>, progress: &Progress) -> Result<(), TransferError> {
     for segment in cut(local) {
-        send_segment(socket.as_fd(), &[], (&batch.local, local), &segment, progress)?;
+        send_segment(socket.as_fd(), &[], &batch.local, local, &segment, progress)?;
         if readable(socket.as_fd()) {
             // An answer before the end is a no.
             break;

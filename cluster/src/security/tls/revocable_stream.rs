@@ -41,13 +41,13 @@ impl Tls {
     #[must_use]
     pub fn fading(&self, connection: Connection) -> Fading {
         let removed = self.removed(&connection);
-        Fading::new(connection, removed, (QUIET, LOOKS))
+        Fading::new(connection, removed, QUIET, LOOKS)
     }
 }
 
 impl<S> Fading<S> {
     /// Looks every `quiet` whether bytes have moved, at most `looks` times.
-    fn new(stream: S, removed: impl Future<Output = ()> + Send + 'static, (quiet, looks): (Duration, u32)) -> Self {
+    fn new(stream: S, removed: impl Future<Output = ()> + Send + 'static, quiet: Duration, looks: u32) -> Self {
         let moved = Arc::new(AtomicBool::new(false));
         let seen = moved.clone();
         let over = async move {
@@ -109,7 +109,7 @@ mod tests {
             let (mut near, far) = tokio::io::duplex(64);
             let (remove, removed) = tokio::sync::oneshot::channel::<()>();
             let removed = async move { assert!(removed.await.is_ok()) };
-            let mut far = Fading::new(far, removed, (Duration::from_millis(quiet), looks));
+            let mut far = Fading::new(far, removed, Duration::from_millis(quiet), looks);
             let mut bytes = [0; 6];
             for _ in 0..50 {
                 near.write_all(b"before").await.unwrap();

@@ -71,7 +71,7 @@ pub(crate) async fn greet(mut connection: Connection, ours: &Hello) -> Result<Es
 /// The acceptor's part: listen, check, answer. `admit` adds what only the directory knows.
 pub(crate) async fn answer(
     mut connection: Connection,
-    (tls, ours): (&Tls, &Hello),
+    tls: &Tls, ours: &Hello,
     admit: impl Fn(&Hello) -> Result<(), Closing>,
 ) -> Result<Established, HandshakeError> {
     let exchange = async {

@@ -176,7 +176,7 @@ impl Routes {
             (self.sessions)(connection, from);
             return;
         }
-        match answer(connection, (&self.tls, &self.hello), |peer| self.admit(peer)).await {
+        match answer(connection, &self.tls, &self.hello, |peer| self.admit(peer)).await {
             Ok(established) => {
                 if let Err(error) = self.links.cast(LinksMsg::Accepted(Box::new(established))) {
                     tracing::debug!(%from, %error, "accepted link dropped");

@@ -97,7 +97,7 @@ pub(crate) async fn open(
     endpoints: &Endpoints,
     tasks: &Tasks,
     node: &NodeId,
-    (endpoint, context, body): (&EndpointName, Context, Bytes),
+    endpoint: &EndpointName, context: Context, body: Bytes,
 ) -> Result<Opened, StreamError> {
     let Some(handler) = endpoints.get(endpoint) else {
         return Err(StreamError::Rejected(endpoints.not_found(endpoint)));

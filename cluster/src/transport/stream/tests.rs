@@ -73,7 +73,7 @@ fn setup() -> Setup {
 impl Setup {
     async fn open(&self, endpoint: &str, context: Context) -> Result<Opened, StreamError> {
         let node = NodeId::new("me").unwrap();
-        local::open(&self.endpoints, &self.tasks, &node, (&name(endpoint), context, Bytes::from_static(b"hi"))).await
+        local::open(&self.endpoints, &self.tasks, &node, &name(endpoint), context, Bytes::from_static(b"hi")).await
     }
 
     async fn pair(&mut self, context: Context) -> (Opened, Halves) {

@@ -82,7 +82,7 @@ impl UcxWire {
     /// For a peer whose descriptor said all this.
     pub(super) fn new(
         node: Arc<Node>,
-        (control, door): (SocketAddr, GrantToken),
+        control: SocketAddr, door: GrantToken,
         windows: [(RegionId, u64, Window); 2],
         messages: bool,
     ) -> Self {

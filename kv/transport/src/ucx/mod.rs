@@ -195,6 +195,6 @@ impl Transport for Ucx {
         let windows = [(peer.region, peer.len, reach.window), (PROBE, PROBE_BYTES as u64, reach.probe)];
         let (node, control, door) = (Arc::clone(&self.node), reach.control, peer.door);
         let messages = !self.machine.is_empty() && peer.machine == self.machine;
-        Session::start_on(TransportKind::Ucx, peer.host, move || UcxWire::new(node, (control, door), windows, messages))
+        Session::start_on(TransportKind::Ucx, peer.host, move || UcxWire::new(node, control, door, windows, messages))
     }
 }

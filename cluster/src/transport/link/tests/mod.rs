@@ -303,7 +303,7 @@ async fn with_a_hand_made_peer(timings: Timings) -> (Node, Opened, handshake::Es
     let peer = async {
         let (connection, _) = tls.accept(socket.accept().await.unwrap().0).await.unwrap();
         let hello = Hello::new(Party::Node, id("m"), Incarnation(1), "test".into());
-        let mut established = handshake::answer(connection, (&tls, &hello), |_| Ok(())).await.unwrap();
+        let mut established = handshake::answer(connection, &tls, &hello, |_| Ok(())).await.unwrap();
         let mut bytes = bytes::BytesMut::new();
         crate::transport::wire::encode(
             &crate::transport::wire::Frame::Accept { stream: 1, reply: Bytes::new() },
