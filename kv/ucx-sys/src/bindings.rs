@@ -43,7 +43,6 @@ pub(crate) const UCP_PARAM_FIELD_FEATURES: u64 = 1;
 pub(crate) const UCP_PARAM_FIELD_MT_WORKERS_SHARED: u64 = 32;
 
 pub(crate) const UCP_ATTR_FIELD_THREAD_MODE: u64 = 2;
-pub(crate) const UCP_ATTR_FIELD_MEMORY_TYPES: u64 = 4;
 
 pub(crate) const UCP_WORKER_PARAM_FIELD_THREAD_MODE: u64 = 1;
 

@@ -20,7 +20,6 @@ pub(crate) const INVALID: ucs_status_t = -5;
 pub struct Context {
     pub(crate) library: Arc<Library>,
     pub(crate) raw: ucp_context_h,
-    memory_types: u64,
 }
 
 // SAFETY: it was made with `mt_workers_shared`, and `open` checked that UCX then locks by itself.
@@ -71,17 +70,16 @@ impl Context {
             (library.api.ucp_init_version)(version.major, version.minor, &raw const params, config.1, &raw mut raw)
         };
         library.check("ucp_init", status)?;
-        let mut context = Self { library: Arc::clone(library), raw, memory_types: 0 };
+        let context = Self { library: Arc::clone(library), raw };
         // SAFETY: for this structure zeroes are values; the mask says which are asked for.
         let mut attr: ucp_context_attr_t = unsafe { zeroed() };
-        attr.field_mask = UCP_ATTR_FIELD_THREAD_MODE | UCP_ATTR_FIELD_MEMORY_TYPES;
+        attr.field_mask = UCP_ATTR_FIELD_THREAD_MODE;
         // SAFETY: a living context and a place for the result.
         let status = unsafe { (library.api.ucp_context_query)(context.raw, &raw mut attr) };
         library.check("ucp_context_query", status)?;
         if attr.thread_mode != UCS_THREAD_MODE_MULTI {
             return Err(library.fault("ucp_init with threads", INVALID));
         }
-        context.memory_types = attr.memory_types;
         Ok(Arc::new(context))
     }
 
@@ -89,12 +87,6 @@ impl Context {
     #[must_use]
     pub fn library(&self) -> &Arc<Library> {
         &self.library
-    }
-
-    /// Whether this build of UCX moves CUDA's device memory.
-    #[must_use]
-    pub fn has_cuda(&self) -> bool {
-        self.memory_types & 0b10 != 0
     }
 
     /// Makes host memory known, so that peers can be given keys to it.
