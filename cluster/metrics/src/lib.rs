@@ -1,4 +1,5 @@
 //! Every metric name, once. Labels take closed enums or registered names only, never client text.
+#![forbid(unsafe_code)]
 
 /// What kind of number a metric is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
