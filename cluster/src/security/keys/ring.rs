@@ -130,12 +130,6 @@ impl KeyRing {
         self.keys.iter().any(|key| key.id() == id)
     }
 
-    /// Whether it accepts every key that `older` accepts.
-    #[must_use]
-    pub fn covers(&self, older: &Self) -> bool {
-        older.keys.iter().all(|key| self.holds(key.id()))
-    }
-
     /// Whether this ring replaces `other` wherever they meet: the higher version does. Of two changes made at the same
     /// time the ids decide, everywhere alike.
     #[must_use]
@@ -278,13 +272,13 @@ mod tests {
         let added = ring.add(new.clone()).unwrap();
         assert_eq!((added.version(), added.ids()), (1, vec![old.id(), new.id()]));
         assert_eq!(added.add(new.clone()).unwrap_err(), RingError::Known(new.id()));
-        assert!(added.covers(&ring) && !ring.covers(&added) && added.outranks(&ring) && !ring.outranks(&added));
+        assert!(added.holds(old.id()) && added.outranks(&ring) && !ring.outranks(&added));
         let used = added.promote(new.id()).unwrap();
         assert_eq!(used.ids(), [new.id(), old.id()]);
         assert_eq!(used.primary().id(), new.id());
         let removed = used.remove(old.id()).unwrap();
         assert_eq!((removed.version(), removed.ids()), (3, vec![new.id()]));
-        assert!(!removed.covers(&used) && !removed.holds(old.id()));
+        assert!(!removed.holds(old.id()));
         assert_eq!(format!("{used}"), format!("v2 {}* {}", new.id(), old.id()));
     }
 

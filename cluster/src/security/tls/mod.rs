@@ -135,8 +135,6 @@ struct Shared {
 /// All that is made from one ring.
 struct Material {
     ring: Arc<KeyRing>,
-    /// Rises when a key was removed: nothing that a connection proved before counts after that.
-    generation: u64,
     trust: Arc<Trust>,
     clients: [Arc<ClientConfig>; 2],
     server: Arc<ServerConfig>,
@@ -152,7 +150,7 @@ impl Tls {
     /// For the process that calls itself `node`. Follows the keys when they are rolled.
     pub fn new(keys: impl Into<Keys>, node: &NodeId) -> Result<Self, TlsError> {
         let keys = keys.into();
-        let material = Material::make(keys.ring(), node, None)?;
+        let material = Material::make(keys.ring(), node)?;
         let material = ArcSwap::from_pointee(material);
         Ok(Self(Arc::new(Shared { node: node.clone(), keys, material, making: Mutex::new(()) })))
     }
@@ -169,15 +167,9 @@ impl Tls {
         if Arc::ptr_eq(&made.ring, &ring) {
             return Ok(made);
         }
-        let next = Arc::new(Material::make(ring, &self.0.node, Some(&made))?);
+        let next = Arc::new(Material::make(ring, &self.0.node)?);
         self.0.material.store(next.clone());
         Ok(next)
-    }
-
-    /// Rises whenever a key was removed from the ring. What was agreed under an earlier generation, a session ticket
-    /// say, must not be used under a later one.
-    pub fn generation(&self) -> Result<u64, TlsError> {
-        self.material().map(|material| material.generation)
     }
 
     /// The keys that certificates are made of.
@@ -247,8 +239,8 @@ impl Tls {
 }
 
 impl Material {
-    /// `before` is what was in use. The sessions that may be resumed are not taken over: they end with each change.
-    fn make(ring: Arc<KeyRing>, node: &NodeId, before: Option<&Self>) -> Result<Self, TlsError> {
+    /// The sessions that may be resumed are not taken over: they end with each change.
+    fn make(ring: Arc<KeyRing>, node: &NodeId) -> Result<Self, TlsError> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let authorities = ring.keys().iter().map(Authority::of).collect::<Result<Vec<_>, _>>()?;
         let trust = Arc::new(Trust::new(&authorities, &provider)?);
@@ -266,8 +258,7 @@ impl Material {
         server.alpn_protocols = Alpn::ALL.map(|alpn| alpn.name().to_vec()).to_vec();
         server.send_tls13_tickets = 2;
         server.session_storage = ServerSessionMemoryCache::new(TICKETS);
-        let generation = before.map_or(0, |before| before.generation + u64::from(!ring.covers(&before.ring)));
-        Ok(Self { ring, generation, trust, clients, server: Arc::new(server) })
+        Ok(Self { ring, trust, clients, server: Arc::new(server) })
     }
 
     /// Says it when the other side accepts none of our keys: it tells us so by an alert of its own.

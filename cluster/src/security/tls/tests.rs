@@ -111,13 +111,11 @@ async fn a_switch_changes_new_handshakes_and_a_removal_is_told_to_old_connection
     let (accepted, connected) = meet(&server, &client, Some(&a)).await;
     assert_eq!(server.key_of(&accepted.unwrap().0), Some(new.id()));
     assert_eq!(client.key_of(&connected.unwrap()), Some(new.id()));
-    assert_eq!(server.generation().unwrap(), 0);
     assert_eq!(server.key_of(&early_accepted), Some(old.id()));
     assert!(futures::poll!(&mut removed).is_pending());
     server_keys.change(|ring| ring.remove(old.id())).unwrap();
     removed.await;
     server.removed(&early_accepted).await;
-    assert_eq!((server.generation().unwrap(), client.generation().unwrap()), (1, 0));
     assert_eq!(server.key_of(&early_accepted), None);
     // Whether to close it is the owner's choice: TLS itself goes on.
     early_accepted.write_all(b"z").await.unwrap();
