@@ -40,6 +40,7 @@ use crate::supervision::Handle;
 use crate::supervision::Restart;
 use crate::supervision::TaskOwner;
 use crate::supervision::child;
+use crate::membership::MembershipListener;
 
 /// The operation through which directories talk to one another.
 pub const OP_DIRECTORY: &str = "directory/ask";
@@ -69,6 +70,16 @@ pub struct DirectoryHandle {
 impl std::fmt::Debug for DirectoryHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "DirectoryHandle({})", self.own.get().node)
+    }
+}
+
+impl MembershipListener for DirectoryHandle {
+    fn on_members_changed(&self) {
+        self.tell(DirectoryMsg::MembersChanged);
+    }
+
+    fn on_record_broadcast(&self, broadcast: Rumour) {
+        self.tell(DirectoryMsg::Heard(broadcast));
     }
 }
 
@@ -117,16 +128,6 @@ impl DirectoryHandle {
     /// What the link layer found out about one life of a node.
     pub fn set_reachable(&self, node: NodeId, incarnation: Incarnation, reachable: bool) {
         self.tell(DirectoryMsg::Reachable(node, incarnation, reachable));
-    }
-
-    /// Gossip's member list has changed.
-    pub(crate) fn members_changed(&self) {
-        self.tell(DirectoryMsg::MembersChanged);
-    }
-
-    /// Gossip brought news of a record.
-    pub(crate) fn hear(&self, rumour: Rumour) {
-        self.tell(DirectoryMsg::Heard(rumour));
     }
 
     /// A directory that is being restarted reads everything anew when it starts.

@@ -40,7 +40,6 @@ use super::tcp_probe::Visit;
 use super::tcp_probe::serve_here;
 use crate::control::Caller;
 use crate::control::Ops;
-use crate::discovery::DirectoryHandle;
 use crate::record::RecordDelta;
 use crate::security::Keys;
 use crate::supervision::ChildSpec;
@@ -55,6 +54,15 @@ use crate::error::FaultKind;
 /// Visits and exchanges at a time: as many as the driver checks members, and a few.
 const TASKS_MAX: usize = 72;
 const LEAVE_WAIT: Duration = Duration::from_secs(2);
+
+/// Receives membership events. Methods run on the gossip thread and must not block.
+pub trait MembershipListener: Send + Sync {
+    /// The published [`MembershipView`] changed.
+    fn on_members_changed(&self);
+
+    /// A member broadcast a new version of its record.
+    fn on_record_broadcast(&self, broadcast: Rumour);
+}
 
 /// What the Membership actor needs, for every start.
 #[derive(Clone)]
@@ -76,7 +84,7 @@ pub struct MembershipArgs {
     /// Where the member list is published.
     pub view: Arc<watch::Sender<Arc<MembershipView>>>,
     /// Told of each change and rumour.
-    pub directory: DirectoryHandle,
+    pub directory: Arc<dyn MembershipListener>,
     /// Asks other nodes.
     pub caller: Caller,
     /// Finds out whether a member that does not answer gossip lives: see [`super::tcp_probe`].
@@ -277,17 +285,17 @@ async fn serve(handle: Handle<MembershipMsg>, question: Bytes) -> Result<Bytes, 
 
 /// Brings news from the thread to the actors.
 struct Relay {
-    directory: DirectoryHandle,
+    directory: Arc<dyn MembershipListener>,
     handle: Handle<MembershipMsg>,
 }
 
 impl Observer for Relay {
     fn members_changed(&self) {
-        self.directory.members_changed();
+        self.directory.on_members_changed();
     }
 
     fn rumour(&self, rumour: Rumour) {
-        self.directory.hear(rumour);
+        self.directory.on_record_broadcast(rumour);
     }
 
     fn visit(&self, peer: Peer, look: Look) {

@@ -42,6 +42,7 @@ use std::sync::Arc;
 
 pub use actor::MembershipArgs;
 pub use actor::MembershipHandle;
+pub use actor::MembershipListener;
 pub use actor::membership_child;
 pub use advertise::AdvertiseError;
 pub use advertise::choose as advertise;

@@ -108,7 +108,7 @@ impl Start {
             cluster: CLUSTER.to_owned(),
             seeds: self.seeds.clone(),
             view,
-            directory: directory.clone(),
+            directory: Arc::new(directory.clone()),
             caller,
             visit: self.visit(&links, &sessions),
             ops,

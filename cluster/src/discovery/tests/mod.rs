@@ -115,7 +115,7 @@ async fn start(setup: Setup<'_>) -> Result<Site, ClaimError> {
         cluster: CLUSTER.into(),
         seeds: sources,
         view: view.clone(),
-        directory: directory.clone(),
+        directory: Arc::new(directory.clone()),
         caller: sessions.caller(),
         visit: visit(),
         ops,
