@@ -10,7 +10,6 @@ mod actor;
 mod control_client;
 mod stream_adapter;
 mod handshake;
-mod incoming;
 mod io;
 mod layer;
 mod pool;

@@ -12,7 +12,6 @@ use std::time::Instant;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::incoming::Violation;
 use super::mux::Ended;
 use super::mux::OpenError;
 use super::write_queue::Outgoing;
@@ -27,6 +26,11 @@ use crate::limits;
 
 pub(super) type Answer = oneshot::Sender<Result<Opened, OpenError>>;
 pub(super) type Deadline = Option<tokio::time::Instant>;
+
+/// The other side broke the rules; the link cannot go on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("protocol violation: {0}")]
+pub(crate) struct Violation(pub(crate) &'static str);
 
 /// Unread bytes are counted anew each time this many have arrived, so they stay below the limit in between.
 const COUNT_EVERY: usize = limits::LINK_UNREAD_BYTES / 4;
