@@ -6,63 +6,72 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use foca::Member;
 use rand::RngExt;
+use rand::rngs::StdRng;
 
-use super::Driver;
 use crate::membership::Identity;
 use crate::membership::message::present;
 
 /// Period of both announcements while this node knows nobody.
-pub(super) const ALONE: Duration = Duration::from_secs(1);
+const ALONE: Duration = Duration::from_secs(1);
 /// Period of both in company. A seed that came back under another name does not know whom to ask: it is
 /// found by this.
 const IN_COMPANY: Duration = Duration::from_secs(5);
 const DOWN_AT_ONCE: usize = 3;
 
-impl Driver {
-    pub(super) fn announce_when_due(&mut self) {
-        let period = if self.index.active() == 0 { ALONE } else { IN_COMPANY };
-        if self.now >= self.next_seeds {
-            self.next_seeds = self.now + period;
-            for seed in self.seeds_without_a_member() {
-                self.announce(Identity::whoever(seed));
+/// Schedules the periodic announcements that join a cluster and heal partitions.
+pub(super) struct Announcer {
+    seeds: Vec<SocketAddr>,
+    next_seeds: Duration,
+    next_down: Duration,
+}
+
+impl Announcer {
+    pub(super) fn new(now: Duration) -> Self {
+        Self { seeds: Vec::new(), next_seeds: now, next_down: now + ALONE }
+    }
+
+    pub(super) fn set_seeds(&mut self, seeds: Vec<SocketAddr>) {
+        self.seeds = seeds;
+    }
+
+    pub(super) fn schedule_seeds(&mut self, at: Duration) {
+        self.next_seeds = at;
+    }
+
+    pub(super) fn schedule_down_members(&mut self, at: Duration) {
+        self.next_down = at;
+    }
+
+    /// Returns the targets that are due: seeds that are not live members, then a random sample of down members.
+    pub(super) fn poll<'a, I: Iterator<Item = &'a Member<Identity>>>(
+        &mut self,
+        members: impl Fn() -> I,
+        alone: bool,
+        rng: &mut StdRng,
+        now: Duration,
+    ) -> Vec<Identity> {
+        let period = if alone { ALONE } else { IN_COMPANY };
+        let mut targets = Vec::new();
+        if now >= self.next_seeds {
+            self.next_seeds = now + period;
+            let mut seeds: BTreeSet<SocketAddr> = self.seeds.iter().copied().collect();
+            if !seeds.is_empty() {
+                for member in members().filter(|member| present(member.state())) {
+                    seeds.remove(&member.id().address());
+                }
             }
+            targets.extend(seeds.into_iter().map(Identity::whoever));
         }
-        if self.now >= self.next_down {
-            self.next_down = self.now + period;
-            for member in self.some_down() {
-                self.announce(member);
+        if now >= self.next_down {
+            self.next_down = now + period;
+            let mut down: Vec<_> = members().filter(|member| !present(member.state())).map(Member::id).collect();
+            while down.len() > DOWN_AT_ONCE {
+                down.swap_remove(rng.random_range(0..down.len()));
             }
+            targets.extend(down.into_iter().cloned());
         }
-    }
-
-    /// Behind the address of a member stands that member: it needs no announcement.
-    fn seeds_without_a_member(&self) -> Vec<SocketAddr> {
-        let mut seeds: BTreeSet<SocketAddr> = self.seeds.iter().copied().collect();
-        if !seeds.is_empty() {
-            self.foca.iter_members().for_each(|member| {
-                seeds.remove(&member.id().address());
-            });
-        }
-        seeds.into_iter().collect()
-    }
-
-    fn announce(&mut self, to: Identity) {
-        let outcome = self.foca.announce(to, &mut self.outbox);
-        Self::note("announcement", outcome);
-    }
-
-    /// A few members that are down, drawn anew each time.
-    fn some_down(&mut self) -> Vec<Identity> {
-        let mut down: Vec<Identity> = self
-            .foca
-            .iter_membership_state()
-            .filter(|member| !present(member.state()))
-            .map(|member| member.id().clone())
-            .collect();
-        while down.len() > DOWN_AT_ONCE {
-            down.swap_remove(self.rng.random_range(0..down.len()));
-        }
-        down
+        targets
     }
 }

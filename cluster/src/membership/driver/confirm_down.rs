@@ -12,18 +12,13 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use foca::Member;
-use foca::State;
 
-use super::Driver;
-use super::learn::PassOn;
-use super::probe::FAILED;
 use crate::membership::Identity;
-use crate::membership::tuning;
 
 /// Deaths under question at a time. When more are told at once, a rack has died: they are believed.
 const HEARSAY_MAX: usize = 64;
 /// Largest cluster in which everybody asks.
-const ASKERS_MAX: usize = 200;
+pub(super) const ASKERS_MAX: usize = 200;
 /// How long the member has to answer.
 const ANSWER_WITHIN: Duration = Duration::from_millis(400);
 /// Between two questions.
@@ -42,6 +37,37 @@ struct Said {
 pub(super) struct Hearsay(BTreeMap<u64, Said>);
 
 impl Hearsay {
+    pub(super) fn contains(&self, key: u64) -> bool {
+        self.0.contains_key(&key)
+    }
+
+    /// Starts confirming a down report. Returns `false` at capacity.
+    pub(super) fn try_insert(&mut self, down: &Member<Identity>, now: Duration) -> bool {
+        if self.0.len() >= HEARSAY_MAX {
+            return false;
+        }
+        self.0.insert(down.id().key(), Said { down: down.clone(), until: now + ANSWER_WITHIN, next_ping: now });
+        true
+    }
+
+    /// Removes and returns the reports that were not refuted in time.
+    pub(super) fn take_confirmed(&mut self, now: Duration) -> Vec<Member<Identity>> {
+        let expired = self.0.values().filter(|report| report.until <= now);
+        let confirmed = expired.map(|report| report.down.clone()).collect();
+        self.0.retain(|_, report| report.until > now);
+        confirmed
+    }
+
+    /// Returns the members to ping now and schedules their next ping.
+    pub(super) fn poll_pings(&mut self, now: Duration) -> Vec<Member<Identity>> {
+        let due = self.0.values_mut().filter(|report| report.next_ping <= now);
+        due.map(|report| {
+            report.next_ping = now + ASK_EVERY;
+            report.down.clone()
+        })
+        .collect()
+    }
+
     pub(super) fn next(&self) -> Option<Duration> {
         self.0.values().map(|said| said.next_ping.min(said.until)).min()
     }
@@ -61,52 +87,3 @@ impl Hearsay {
     }
 }
 
-impl Driver {
-    /// Keeps back the deaths among these that `teller` should not be believed at its word.
-    pub(super) fn question_deaths(&mut self, teller: u64, told: Vec<Member<Identity>>) -> Vec<Member<Identity>> {
-        if self.index.active() >= ASKERS_MAX || told.iter().all(|update| update.state() != State::Down) {
-            return told;
-        }
-        told.into_iter().filter(|update| !self.keep_back(teller, update)).collect()
-    }
-
-    fn keep_back(&mut self, teller: u64, update: &Member<Identity>) -> bool {
-        let (id, key) = (update.id(), update.id().key());
-        if update.state() != State::Down || key == teller || !self.index.is_active(id) {
-            return false;
-        }
-        if self.hearsay.0.contains_key(&key) {
-            return true;
-        }
-        let likely = self.checks.begun(key).is_some_and(|begun| begun + FAILED <= self.now);
-        if likely || self.hearsay.0.len() >= HEARSAY_MAX {
-            return false;
-        }
-        // Whoever cannot reach it should not wait for this node to find that out too.
-        self.outbox.news.add(update, tuning::settings(self.class).tell);
-        let said = Said { down: update.clone(), until: self.now + ANSWER_WITHIN, next_ping: self.now };
-        self.hearsay.0.insert(key, said);
-        self.run_hearsay();
-        true
-    }
-
-    /// Asks again, and believes what nobody has contradicted in time.
-    pub(super) fn run_hearsay(&mut self) {
-        let now = self.now;
-        let over: Vec<u64> = self.hearsay.0.iter().filter(|(_, said)| said.until <= now).map(|(key, _)| *key).collect();
-        for said in over.into_iter().filter_map(|key| self.hearsay.0.remove(&key)).collect::<Vec<_>>() {
-            self.learn(vec![said.down], PassOn::No);
-        }
-        let due = self.hearsay.0.values_mut().filter(|said| said.next_ping <= now);
-        let pings: Vec<Member<Identity>> = due
-            .map(|said| {
-                said.next_ping = now + ASK_EVERY;
-                said.down.clone()
-            })
-            .collect();
-        for down in pings {
-            let id = down.id().clone();
-            self.ping(&id, 0, Some(down));
-        }
-    }
-}

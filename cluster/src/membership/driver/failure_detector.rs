@@ -35,6 +35,10 @@ use super::probe::FAILED;
 use crate::membership::Identity;
 use crate::membership::identity::NameKey;
 use crate::membership::tuning;
+use foca::Header;
+use foca::Message;
+use super::probe::Probe;
+use crate::membership::message;
 
 /// Checks at a time. In the death of a whole rack the rest is found by later probes.
 pub(super) const CHECKS_MAX: usize = 64;
@@ -344,5 +348,74 @@ impl Driver {
             }
         }
         drawn
+    }
+
+    /// foca may have begun another probe.
+    pub(super) fn adopt_probe(&mut self) {
+        if let Some((id, number)) = self.outbox.probe.take() {
+            self.probe = Some(Probe::new(id, number, self.now));
+        }
+    }
+
+    pub(super) fn watch_probe(&mut self) {
+        while let Some(probe) = &mut self.probe
+            && probe.next_deadline().is_some_and(|at| at <= self.now)
+        {
+            if probe.try_retransmit() {
+                let id = probe.id.clone();
+                let number = probe.number;
+                self.ping(&id, number, None);
+            } else {
+                self.fail_probe();
+            }
+        }
+    }
+
+    /// The period is over: foca must find its probe answered.
+    pub(super) fn conclude_probe(&mut self) {
+        self.fail_probe();
+        self.probe = None;
+    }
+
+    fn fail_probe(&mut self) {
+        let Some(probe) = &mut self.probe else { return };
+        if !probe.finish() {
+            return;
+        }
+        let (id, number, begun) = (probe.id.clone(), probe.number, probe.begun);
+        let Some(known) = self.index.get(id.key()).filter(|known| known.is(&id) && known.is_active()) else { return };
+        self.lifeline.probe_failed();
+        self.begin_check(id.clone(), begun);
+        let own = self.foca.identity().clone();
+        let answer = Header { src: id, src_incarnation: known.swim, dst: own, message: Message::Ack(number) };
+        if let Some(packet) = message::packet(&answer, None) {
+            let outcome = self.foca.handle_data(&packet, &mut self.outbox);
+            Self::note("probe", outcome);
+        }
+    }
+
+    /// A member has answered this node, by whatever way.
+    pub(super) fn answered(&mut self, id: &Identity) {
+        self.lifeline.answer(id.key(), self.now);
+        if self.probe.as_mut().is_some_and(|probe| probe.id == *id && probe.finish()) {
+            self.lifeline.probe_succeeded();
+        }
+        self.checks.answered(id);
+        // It lives and may not know that it is suspected: it is told, and refutes.
+        let known = self.index.get(id.key()).filter(|known| known.is(id));
+        if let Some(known) = known.filter(|known| known.state() == State::Suspect) {
+            self.ping(id, 0, Some(Member::new(id.clone(), known.swim, State::Suspect)));
+        }
+    }
+
+    /// A ping of the driver's own: foca at the other end answers it like any other, and hears the update first.
+    pub(super) fn ping(&mut self, to: &Identity, number: u8, update: Option<Member<Identity>>) {
+        let src = self.foca.identity().clone();
+        let header =
+            Header { src, src_incarnation: self.outbox.own_swim, dst: to.clone(), message: Message::Ping(number) };
+        match message::packet(&header, update.as_ref()) {
+            Some(packet) => self.outbox.send(to.address(), message::swim(&packet)),
+            None => tracing::error!("a ping does not encode"),
+        }
     }
 }

@@ -15,6 +15,8 @@ use crate::membership::Identity;
 use crate::membership::member_index::Verdict;
 use crate::membership::message::present;
 use crate::membership::tuning;
+use super::confirm_down::ASKERS_MAX;
+use super::probe::FAILED;
 
 /// News from an exchange is passed on only if it is no more than this: who learns a whole cluster is the one who
 /// did not know it.
@@ -163,5 +165,50 @@ impl Driver {
             self.index.remove(id.key());
             self.outbox.news.remove(id.key());
         }
+    }
+
+    /// Keeps back the deaths among these that `teller` should not be believed at its word.
+    pub(super) fn question_deaths(&mut self, teller: u64, told: Vec<Member<Identity>>) -> Vec<Member<Identity>> {
+        if self.index.active() >= ASKERS_MAX || told.iter().all(|update| update.state() != State::Down) {
+            return told;
+        }
+        told.into_iter().filter(|update| !self.keep_back(teller, update)).collect()
+    }
+
+    fn keep_back(&mut self, teller: u64, update: &Member<Identity>) -> bool {
+        let (id, key) = (update.id(), update.id().key());
+        if update.state() != State::Down || key == teller || !self.index.is_active(id) {
+            return false;
+        }
+        if self.hearsay.contains(key) {
+            return true;
+        }
+        let likely = self.checks.begun(key).is_some_and(|begun| begun + FAILED <= self.now);
+        if likely || !self.hearsay.try_insert(update, self.now) {
+            return false;
+        }
+        // Whoever cannot reach it should not wait for this node to find that out too.
+        self.outbox.news.add(update, tuning::settings(self.class).tell);
+        self.run_hearsay();
+        true
+    }
+
+    /// Applies confirmed down reports and pings the members whose reports are pending.
+    pub(super) fn run_hearsay(&mut self) {
+        for down in self.hearsay.take_confirmed(self.now) {
+            self.learn(vec![down], PassOn::No);
+        }
+        for down in self.hearsay.poll_pings(self.now) {
+            let id = down.id().clone();
+            self.ping(&id, 0, Some(down));
+        }
+    }
+
+    /// A member has said goodbye. A word about another life than the one known here changes nothing.
+    pub(super) fn left(&mut self, who: &Identity) {
+        let known = self.find(who.key()).filter(|member| member.id().same_process(who));
+        let Some(known) = known.filter(|known| present(known.state()) && !known.id().beats(who)) else { return };
+        let down = Member::new(known.id().clone(), known.incarnation(), State::Down);
+        self.learn(vec![down], PassOn::Yes);
     }
 }

@@ -18,7 +18,6 @@ mod announce;
 mod failure_detector;
 mod effects;
 mod push_pull;
-mod goodbye;
 mod confirm_down;
 mod learn;
 mod local_health;
@@ -68,6 +67,8 @@ use super::foca_runtime::Outbox;
 use super::tuning;
 use crate::record::RecordDelta;
 use crate::security::Dropped;
+use super::message::Word;
+use self::announce::Announcer;
 
 /// The driver wants to be ticked at least this often; a longer silence is a pause of the process.
 const TICK_MAX: Duration = Duration::from_millis(100);
@@ -78,6 +79,10 @@ const LATE_MIN: Duration = Duration::from_millis(3 * TICK_MAX.as_millis() as u64
 /// A tick that comes this much too late means a busy machine, for a while.
 const BUSY_MIN: Duration = Duration::from_millis(50);
 const BUSY_KEPT: Duration = Duration::from_secs(1);
+/// Maximum number of members notified directly of a graceful leave.
+const LEAVE_FANOUT: usize = 256;
+/// Gossip rounds, of three packets each, that notify the remaining members.
+const LEAVE_GOSSIP_ROUNDS: usize = 3;
 
 /// SWIM for one node.
 pub struct Driver {
@@ -85,7 +90,7 @@ pub struct Driver {
     outbox: Outbox,
     rumours: mpsc::Receiver<Rumour>,
     rng: StdRng,
-    seeds: Vec<SocketAddr>,
+    announcer: Announcer,
     index: Index,
     /// Members that this node took for down while it was cut off itself; nobody was told.
     unshared: BTreeSet<u64>,
@@ -99,8 +104,6 @@ pub struct Driver {
     class: usize,
     now: Duration,
     next_gossip: Duration,
-    next_seeds: Duration,
-    next_down: Duration,
     rejoins: VecDeque<Duration>,
     clash_told: Duration,
     silent: bool,
@@ -132,7 +135,7 @@ impl Driver {
             outbox: Outbox::default(),
             rumours,
             rng,
-            seeds: Vec::new(),
+            announcer: Announcer::new(now),
             index: Index::default(),
             unshared: BTreeSet::new(),
             probe: None,
@@ -144,8 +147,6 @@ impl Driver {
             class,
             now,
             next_gossip: now,
-            next_seeds: now,
-            next_down: now + announce::ALONE,
             rejoins: VecDeque::new(),
             clash_told: Duration::ZERO,
             silent: false,
@@ -198,7 +199,8 @@ impl Driver {
     pub fn next_tick(&self) -> Duration {
         let mut next = self.now + TICK_MAX;
         let gossip = self.has_news().then_some(self.next_gossip);
-        let due = [self.outbox.timers.next(), gossip, self.next_probe_step(), self.checks.next(), self.exchange.next()];
+        let probe = self.probe.as_ref().and_then(Probe::next_deadline);
+        let due = [self.outbox.timers.next(), gossip, probe, self.checks.next(), self.exchange.next()];
         let due = due.into_iter().chain([self.hearsay.next()]);
         for at in due.flatten() {
             next = next.min(at);
@@ -208,9 +210,9 @@ impl Driver {
 
     /// Replaces the addresses to announce to; the next tick announces if nobody is known.
     pub fn set_seeds(&mut self, seeds: Vec<SocketAddr>) {
-        self.seeds = seeds;
+        self.announcer.set_seeds(seeds);
         if self.index.active() == 0 {
-            self.next_seeds = self.now;
+            self.announcer.schedule_seeds(self.now);
         }
     }
 
@@ -279,6 +281,30 @@ impl Driver {
         known.cloned().chain([self.own_member()]).collect()
     }
 
+    /// Says goodbye. The driver is of no use afterwards.
+    ///
+    /// Notifies members directly, because the random members that foca gossips to may all have just failed.
+    pub fn leave(&mut self, now: Duration) {
+        self.observe(now);
+        let members = self.foca.iter_members();
+        let mut told: Vec<_> =
+            members.map(|member| (member.state() == State::Suspect, member.id().address())).collect();
+        // Those that look alive first.
+        told.sort_by_key(|(suspect, _)| *suspect);
+        let goodbye = Word::Leaving(self.foca.identity().clone());
+        for (_, address) in told.into_iter().take(LEAVE_FANOUT) {
+            self.say(address, &goodbye);
+        }
+        let outcome = self.foca.leave_cluster(&mut self.outbox);
+        Self::note("goodbye", outcome);
+        for _ in 0..LEAVE_GOSSIP_ROUNDS {
+            let outcome = self.foca.gossip(&mut self.outbox);
+            Self::note("goodbye", outcome);
+        }
+        self.settle();
+        self.silent = true;
+    }
+
     fn own_member(&self) -> Member<Identity> {
         Member::new(self.foca.identity().clone(), self.outbox.own_swim, State::Alive)
     }
@@ -304,8 +330,8 @@ impl Driver {
         self.outbox.timers.postpone(gone);
         self.probe = None;
         self.restart_checks();
-        self.next_seeds = self.now;
-        self.next_down = self.now;
+        self.announcer.schedule_seeds(self.now);
+        self.announcer.schedule_down_members(self.now);
         let outcome = self.foca.gossip(&mut self.outbox);
         Self::note("gossip after a pause", outcome);
     }
@@ -317,6 +343,13 @@ impl Driver {
 
     fn has_news(&self) -> bool {
         self.outbox.news.len() > 0 || self.foca.updates_backlog() > 0 || self.foca.custom_broadcast_backlog() > 0
+    }
+
+    fn announce_when_due(&mut self) {
+        let alone = self.index.active() == 0;
+        for target in self.announcer.poll(|| self.foca.iter_membership_state(), alone, &mut self.rng, self.now) {
+            Self::note("announcement", self.foca.announce(target, &mut self.outbox));
+        }
     }
 
     /// Sends what is news to three members drawn at random.

@@ -145,7 +145,7 @@ impl Driver {
 
     /// The cluster thought this node dead and it came back under the next generation.
     pub(super) fn rejoined(&mut self) {
-        self.next_seeds = self.now;
+        self.announcer.schedule_seeds(self.now);
         self.outbox.own_swim = 0;
         self.outbox.members_changed = true;
         self.forget_accusations();
