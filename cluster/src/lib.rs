@@ -12,6 +12,7 @@ mod error;
 mod record;
 pub mod blobs;
 pub mod config;
+mod connector;
 pub mod control;
 pub mod discovery;
 pub mod key_rotation;

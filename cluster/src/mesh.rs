@@ -26,7 +26,6 @@ use starling_ids::EndpointName;
 use starling_ids::Incarnation;
 use starling_ids::NameError;
 use starling_ids::NodeId;
-use starling_metrics::Metric;
 use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -65,16 +64,12 @@ use crate::supervision::ActorBook;
 use crate::supervision::Policy;
 use crate::supervision::SuperviseError;
 use crate::supervision::SupervisorHandle;
-use crate::supervision::Tasks;
-use crate::transport::link::LinkLayer;
 use crate::transport::stream::Context;
 use crate::transport::stream::Endpoints;
 use crate::transport::stream::Fault;
 use crate::transport::stream::Opened;
 use crate::transport::stream::StreamError;
-use crate::transport::stream::local;
-use crate::transport::wire::OpenHead;
-use crate::limits;
+use crate::connector::Connector;
 
 /// Gossip of clusters with other names is not authentic here; the key tells clusters apart already.
 const CLUSTER: &str = "starling";
@@ -127,11 +122,9 @@ struct Inner {
     node: NodeId,
     incarnation: Incarnation,
     address: SocketAddr,
-    endpoints: Endpoints,
     book: ActorBook,
     root: SupervisorHandle,
-    handlers: Tasks,
-    links: LinkLayer,
+    connector: Arc<Connector>,
     sessions: SessionsHandle,
     directory: DirectoryHandle,
     membership: MembershipHandle,
@@ -210,7 +203,7 @@ impl Mesh {
     /// What this node answers to.
     #[must_use]
     pub fn endpoints(&self) -> &Endpoints {
-        &self.inner.endpoints
+        &self.inner.connector.endpoints
     }
 
     /// The root of the actor tree, to add roles to.
@@ -248,7 +241,6 @@ impl Mesh {
     /// Opens a stream to an endpoint of a node in one incarnation: accepted with a reply, or the reason why not.
     ///
     /// Local streams are channels; others go over the link to the node, which is dialled if there is none.
-    #[allow(clippy::too_many_arguments)] // an address has three parts; a struct would only be built to be taken apart
     pub async fn open(
         &self,
         node: &NodeId,
@@ -257,50 +249,7 @@ impl Mesh {
         context: Context,
         body: Bytes,
     ) -> Result<Opened, StreamError> {
-        let opened = self.try_open(node, incarnation, endpoint, context, body).await;
-        if let Err(error) = &opened {
-            error.count();
-        }
-        opened
-    }
-
-    async fn try_open(
-        &self,
-        node: &NodeId, incarnation: Incarnation,
-        endpoint: &EndpointName,
-        context: Context,
-        body: Bytes,
-    ) -> Result<Opened, StreamError> {
-        if body.len() > limits::FRAME_PAYLOAD_MAX {
-            return Err(StreamError::TooLarge { len: body.len(), limit: limits::FRAME_PAYLOAD_MAX });
-        }
-        let inner = &self.inner;
-        let local = *node == inner.node;
-        let current = if local { Some(inner.incarnation) } else { self.known_incarnation(node) };
-        match current {
-            Some(current) if incarnation < current || (local && incarnation != current) => {
-                metrics::counter!(Metric::StaleRefused.name(), "what" => "stream").increment(1);
-                Err(StreamError::Stale { node: node.clone(), wanted: incarnation, current })
-            }
-            Some(_) if local => local::open(&inner.endpoints, &inner.handlers, node, endpoint, context, body).await,
-            Some(_) => {
-                inner.links.open(node, incarnation, OpenHead { endpoint: endpoint.clone(), context }, body).await
-            }
-            None => Err(self.not_a_member(node)),
-        }
-    }
-
-    /// Down lately, or never heard of.
-    fn not_a_member(&self, node: &NodeId) -> StreamError {
-        let node = node.clone();
-        match self.inner.directory.down_for(&node) {
-            Some(since) => StreamError::Down { node, since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX) },
-            None => StreamError::UnknownNode(node),
-        }
-    }
-
-    fn known_incarnation(&self, node: &NodeId) -> Option<Incarnation> {
-        self.snapshot().node(node).map(|view| view.record.incarnation)
+        self.inner.connector.open(node, incarnation, endpoint, context, body).await
     }
 
     /// The address of another living process that last claimed this node's name, and lost to it.
@@ -312,7 +261,7 @@ impl Mesh {
     /// Content-addressed bytes that nodes hand to one another.
     #[must_use]
     pub fn blobs(&self) -> Blobs {
-        Blobs::new(self.clone(), self.inner.shelf.clone())
+        Blobs::new(self.inner.connector.clone(), self.inner.shelf.clone())
     }
 
     /// Asks a control operation of a node (also of this one) over an actor session.

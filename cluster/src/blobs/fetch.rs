@@ -138,7 +138,7 @@ where
 
 /// Whom to ask in one round.
 fn holders(blobs: &Blobs, digest: BlobDigest) -> Vec<Holder> {
-    let (snapshot, own) = (blobs.mesh.snapshot(), blobs.mesh.node());
+    let (snapshot, own) = (blobs.connector.directory.snapshot(), &blobs.connector.node);
     let others = others(&snapshot, own);
     let names = |view: &&NodeView| {
         let mut instances = view.record.instances.iter();
@@ -168,7 +168,7 @@ async fn from(
     let endpoint = EndpointName::new(BLOB_ENDPOINT).map_err(|error| broken(&error.to_string()))?;
     let context = Context::new(RequestId::default(), FETCH_TIME_MAX);
     let body = Bytes::copy_from_slice(&digest.0);
-    let Opened { reply, tx, mut rx } = blobs.mesh.open(node, incarnation, &endpoint, context, body).await?;
+    let Opened { reply, tx, mut rx } = blobs.connector.open(node, incarnation, &endpoint, context, body).await?;
     tx.end();
     heard.now();
     let length = <[u8; 8]>::try_from(reply.as_ref()).map(u64::from_le_bytes).map_err(|_| broken("no length"))?;

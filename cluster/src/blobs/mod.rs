@@ -34,7 +34,7 @@ pub use crate::record::BlobDigest;
 pub(crate) use server::BLOB_ENDPOINT;
 pub(crate) use server::BlobDoor;
 use self::store::Store;
-use crate::mesh::Mesh;
+use crate::connector::Connector;
 
 /// Longest blob in bytes.
 pub const BLOB_MAX: usize = 64 << 20;
@@ -118,13 +118,13 @@ impl Shelf {
 /// The blobs of a cluster, seen from one node.
 #[derive(Debug, Clone)]
 pub struct Blobs {
-    mesh: Mesh,
+    connector: Arc<Connector>,
     shelf: Shelf,
 }
 
 impl Blobs {
-    pub(crate) const fn new(mesh: Mesh, shelf: Shelf) -> Self {
-        Self { mesh, shelf }
+    pub(crate) const fn new(connector: Arc<Connector>, shelf: Shelf) -> Self {
+        Self { connector, shelf }
     }
 
     /// Holds these bytes for the life of the node. To be found by others, name the digest in an instance of this node's

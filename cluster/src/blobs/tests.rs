@@ -12,6 +12,7 @@ use crate::record::Instance;
 use crate::record::InstanceKind;
 use crate::record::Lifecycle;
 use crate::security::ClusterKey;
+use crate::mesh::Mesh;
 
 const WAIT: Duration = Duration::from_secs(30);
 

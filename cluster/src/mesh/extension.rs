@@ -73,8 +73,8 @@ impl Mesh {
     /// Whether a node lives in this incarnation as far as this one knows: what [`Mesh::open`] would refuse at once.
     pub fn lives(&self, node: &NodeId, incarnation: Incarnation) -> Result<(), StreamError> {
         let own = (*node == self.inner.node).then_some(self.inner.incarnation);
-        match own.or_else(|| self.known_incarnation(node)) {
-            None => Err(self.not_a_member(node)),
+        match own.or_else(|| self.inner.connector.known_incarnation(node)) {
+            None => Err(self.inner.connector.not_a_member(node)),
             Some(current) if incarnation < current => {
                 Err(StreamError::Stale { node: node.clone(), wanted: incarnation, current })
             }
@@ -89,7 +89,7 @@ impl Mesh {
 
     /// Runs a task in the node's set of handlers; false when it is full or closed.
     pub fn spawn_handler(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
-        self.inner.handlers.spawn(task)
+        self.inner.connector.handlers.spawn(task)
     }
 
     /// Returns this node's instance of `T`, creating it on first use.

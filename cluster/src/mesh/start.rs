@@ -62,6 +62,7 @@ use crate::transport::stream::Endpoints;
 use crate::transport::wire::Hello;
 use crate::transport::wire::Party;
 use crate::limits;
+use crate::connector::Connector;
 
 /// What a start has found out before it starts actors.
 pub(super) struct Start {
@@ -116,15 +117,21 @@ impl Start {
         root.add(membership_child(&membership, args)).await?;
         root.add(keeper).await?;
         links.listen(&root, Arc::new(listener)).await?;
+        let connector = Arc::new(Connector {
+            node: self.config.name.clone(),
+            incarnation: self.incarnation,
+            endpoints,
+            handlers,
+            links,
+            directory: directory.clone(),
+        });
         let inner = Inner {
             node: self.config.name,
             incarnation: self.incarnation,
             address: self.address,
-            endpoints,
             book: root.book().clone(),
             root,
-            handlers,
-            links,
+            connector,
             sessions,
             directory,
             membership,

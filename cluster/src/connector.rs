@@ -1,0 +1,88 @@
+//! Opens a stream to any node: in process for the local node, otherwise over a link.
+
+use bytes::Bytes;
+use starling_ids::EndpointName;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_metrics::Metric;
+use crate::discovery::DirectoryHandle;
+use crate::supervision::Tasks;
+use crate::transport::link::LinkLayer;
+use crate::transport::stream::Context;
+use crate::transport::stream::Endpoints;
+use crate::transport::stream::Opened;
+use crate::transport::stream::StreamError;
+use crate::transport::stream::local;
+use crate::transport::wire::OpenHead;
+use crate::limits;
+
+/// Resolves a stream's target through discovery and rejects stale incarnations.
+pub(crate) struct Connector {
+    pub(crate) node: NodeId,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) endpoints: Endpoints,
+    pub(crate) handlers: Tasks,
+    pub(crate) links: LinkLayer,
+    pub(crate) directory: DirectoryHandle,
+}
+
+impl std::fmt::Debug for Connector {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Connector({})", self.node)
+    }
+}
+
+impl Connector {
+    pub(crate) async fn open(
+        &self,
+        node: &NodeId,
+        incarnation: Incarnation,
+        endpoint: &EndpointName,
+        context: Context,
+        body: Bytes,
+    ) -> Result<Opened, StreamError> {
+        let opened = self.try_open(node, incarnation, endpoint, context, body).await;
+        if let Err(error) = &opened {
+            error.count();
+        }
+        opened
+    }
+
+    async fn try_open(
+        &self,
+        node: &NodeId, incarnation: Incarnation,
+        endpoint: &EndpointName,
+        context: Context,
+        body: Bytes,
+    ) -> Result<Opened, StreamError> {
+        if body.len() > limits::FRAME_PAYLOAD_MAX {
+            return Err(StreamError::TooLarge { len: body.len(), limit: limits::FRAME_PAYLOAD_MAX });
+        }
+        let local = *node == self.node;
+        let current = if local { Some(self.incarnation) } else { self.known_incarnation(node) };
+        match current {
+            Some(current) if incarnation < current || (local && incarnation != current) => {
+                metrics::counter!(Metric::StaleRefused.name(), "what" => "stream").increment(1);
+                Err(StreamError::Stale { node: node.clone(), wanted: incarnation, current })
+            }
+            Some(_) if local => local::open(&self.endpoints, &self.handlers, node, endpoint, context, body).await,
+            Some(_) => {
+                self.links.open(node, incarnation, OpenHead { endpoint: endpoint.clone(), context }, body).await
+            }
+            None => Err(self.not_a_member(node)),
+        }
+    }
+
+    /// Down lately, or never heard of.
+    pub(crate) fn not_a_member(&self, node: &NodeId) -> StreamError {
+        let node = node.clone();
+        match self.directory.down_for(&node) {
+            Some(since) => StreamError::Down { node, since_ms: u64::try_from(since.as_millis()).unwrap_or(u64::MAX) },
+            None => StreamError::UnknownNode(node),
+        }
+    }
+
+    pub(crate) fn known_incarnation(&self, node: &NodeId) -> Option<Incarnation> {
+        self.directory.snapshot().node(node).map(|view| view.record.incarnation)
+    }
+}
