@@ -1,9 +1,9 @@
 //! What a node needs to know to take part in a cluster, checked once before anything starts.
 
+pub use crate::transport::link::timeouts::Timings;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use starling_ids::NameError;
 use starling_ids::NodeId;
@@ -46,29 +46,7 @@ pub struct ClusterConfig {
     pub timings: Timings,
 }
 
-/// Waits and periods of links.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timings {
-    /// A link without streams is closed after this long by the side that dialled it, after twice as long by the other.
-    pub link_idle: Duration,
-    /// A link with streams and nothing received for this long is pinged, and again after each such time.
-    pub ping_every: Duration,
-    /// A link with streams and nothing received for this long is broken. At least twice `ping_every`.
-    pub silence_max: Duration,
-    /// Longest TCP connect of a dial.
-    pub dial_max: Duration,
-}
 
-impl Default for Timings {
-    fn default() -> Self {
-        Self {
-            link_idle: Duration::from_secs(60),
-            ping_every: Duration::from_secs(1),
-            silence_max: Duration::from_secs(5),
-            dial_max: limits::DIAL_TIME_MAX,
-        }
-    }
-}
 
 /// A setting that cannot work. The message names the field and says what would be right.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -148,6 +126,8 @@ impl ClusterConfig {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn config() -> ClusterConfig {

@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 use super::BODY_MAX;
 use crate::config::ClusterConfig;
-use crate::config::Timings;
+use crate::transport::link::timeouts::Timings;
 use crate::mesh::Mesh;
 use crate::security::Alpn;
 use crate::security::ClusterKey;

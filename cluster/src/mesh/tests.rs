@@ -7,7 +7,7 @@ use futures::future::BoxFuture;
 use starling_ids::RequestId;
 
 use super::*;
-use crate::config::Timings;
+use crate::transport::link::timeouts::Timings;
 use crate::discovery::Instance;
 use crate::discovery::InstanceKind;
 use crate::discovery::Lifecycle;

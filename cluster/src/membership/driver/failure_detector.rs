@@ -29,7 +29,7 @@ use super::Look;
 use super::Proof;
 use super::VERIFY_MAX;
 use super::effects::peer;
-use super::learn::PassOn;
+use super::member_updates::PassOn;
 use super::local_health::CONNECTED;
 use super::probe::FAILED;
 use crate::membership::Identity;

@@ -19,9 +19,9 @@ mod failure_detector;
 mod effects;
 mod push_pull;
 mod confirm_down;
-mod learn;
+mod member_updates;
 mod local_health;
-mod names;
+mod name_conflicts;
 mod probe;
 
 use std::collections::BTreeMap;

@@ -24,7 +24,7 @@ use rand::RngExt;
 use super::Driver;
 use super::Effect;
 use super::effects::peer;
-use super::learn::PassOn;
+use super::member_updates::PassOn;
 use crate::membership::Identity;
 use crate::membership::member_index::BUCKETS;
 use crate::membership::member_index::bucket;

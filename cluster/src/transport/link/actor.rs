@@ -20,7 +20,7 @@ use super::io;
 use super::pool::LinksMsg;
 use super::mux::Ended;
 use super::mux::Mux;
-use crate::config::Timings;
+use super::timeouts::Timings;
 use crate::security::Connection;
 use crate::supervision::FailureSignal;
 use crate::supervision::Handle;

@@ -25,7 +25,7 @@ use super::io;
 use super::mux::Ended;
 use super::mux::Mux;
 use super::mux::OpenError;
-use crate::config::Timings;
+use super::timeouts::Timings;
 use crate::control::Ops;
 use crate::security::Alpn;
 use crate::security::Keys;

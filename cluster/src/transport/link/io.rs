@@ -25,7 +25,7 @@ use super::mux::Ended;
 use super::mux::Mux;
 use super::write_queue::Batch;
 use super::write_batching::Pace;
-use crate::config::Timings;
+use super::timeouts::Timings;
 use crate::security::Connection;
 use crate::transport::wire::Closing;
 use crate::transport::wire::Decoder;

@@ -25,7 +25,7 @@ use super::listener::Listener;
 use super::listener::ListenerArgs;
 use super::mux::Mux;
 use super::mux::OpenError;
-use crate::config::Timings;
+use super::timeouts::Timings;
 use crate::record::Snapshot;
 use crate::security::Alpn;
 use crate::security::Connection;

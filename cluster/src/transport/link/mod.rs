@@ -6,6 +6,7 @@
 //! leads to which node, dialling), `listener` (what comes in), `layer` (all of it put together), `client`
 //! (a tool's way in).
 
+pub(crate) mod timeouts;
 mod actor;
 mod control_client;
 mod stream_adapter;

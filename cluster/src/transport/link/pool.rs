@@ -30,7 +30,7 @@ use super::handshake::HandshakeError;
 use super::handshake::greet;
 use super::mux::Ended;
 use super::mux::Mux;
-use crate::config::Timings;
+use super::timeouts::Timings;
 use crate::record::NodeView;
 use crate::record::Snapshot;
 use crate::security::Alpn;

@@ -62,14 +62,14 @@ fn who_was_down_forgets_whom_it_held_for_down() {
     let mut driver = Driver::new(Identity::new(name("me"), address(0), Incarnation(1)), 1, SECOND);
     let life = |node: usize| Identity::new(name(&format!("n{node}")), address(node), Incarnation(1));
     driver.import((1..4).map(|node| Member::alive(life(node))).collect(), SECOND);
-    driver.learn(vec![Member::down(life(1))], learn::PassOn::Yes);
+    driver.learn(vec![Member::down(life(1))], member_updates::PassOn::Yes);
     assert!(driver.export().iter().any(|member| *member == Member::down(life(1))));
     let own = driver.identity().clone();
-    driver.learn(vec![Member::down(own)], learn::PassOn::Yes);
+    driver.learn(vec![Member::down(own)], member_updates::PassOn::Yes);
     driver.settle();
     assert_eq!(driver.identity().generation, 1);
     assert!(!driver.export().iter().any(|member| member.state() == State::Down));
     driver.believe(&[Member::alive(life(1))]);
-    driver.learn(vec![Member::alive(life(1))], learn::PassOn::Yes);
+    driver.learn(vec![Member::alive(life(1))], member_updates::PassOn::Yes);
     assert_eq!(driver.member_count(), 3, "others say that it lives");
 }

@@ -10,7 +10,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::harness::*;
 use super::with_a_hand_made_peer;
-use crate::config::Timings;
+use crate::transport::link::timeouts::Timings;
 use crate::supervision::Tasks;
 use crate::transport::link::mux::Ended;
 use crate::transport::link::mux::Mux;

@@ -22,7 +22,7 @@ use starling_ids::RequestId;
 use starling_metrics::Metric;
 
 use super::harness::*;
-use crate::config::Timings;
+use crate::transport::link::timeouts::Timings;
 use crate::transport::stream::Context;
 use crate::transport::stream::Opened;
 use crate::error::StreamError;

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use tokio::sync::watch;
 
 use super::super::*;
-use crate::config::Timings;
+use crate::transport::link::timeouts::Timings;
 use crate::control::Ops;
 use crate::record::NodeRecord;
 use crate::record::NodeState;

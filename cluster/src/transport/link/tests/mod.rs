@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 
 use harness::*;
 use super::*;
-use crate::config::Timings;
+use super::timeouts::Timings;
 use crate::security::ClusterKey;
 use crate::security::Tls;
 use crate::transport::stream::Context;

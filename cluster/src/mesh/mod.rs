@@ -10,8 +10,8 @@
 //! Children stop in reverse order, so a node falls silent in gossip while its links still carry what is left.
 
 mod extension;
-mod failed;
-mod start;
+mod fatal_error;
+mod startup;
 
 #[cfg(test)]
 mod tests;
@@ -30,11 +30,11 @@ use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 
-pub use self::failed::Failed;
+pub use fatal_error::Failed;
 pub use self::extension::Extension;
 use self::extension::Extensions;
 pub use self::extension::WeakMesh;
-use self::start::Start;
+use startup::Start;
 use crate::blobs::Blobs;
 use crate::blobs::Shelf;
 use crate::config::ClusterConfig;
