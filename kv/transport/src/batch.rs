@@ -3,6 +3,7 @@
 //! Called by the transfer agent; read by every transport. Pure: it touches no memory of a region.
 //! Bounds: `PAGES_MAX` pages of at most `PAGE_BYTES_MAX` each.
 
+use crate::checksum::fold;
 use std::any::Any;
 use std::borrow::Cow;
 use std::fmt;
@@ -11,7 +12,6 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde::Serialize;
-use twox_hash::XxHash3_64;
 
 use crate::error::TransferError;
 use crate::grant::GrantToken;
@@ -67,18 +67,7 @@ pub enum Checksums {
     },
 }
 
-/// The sum of one page.
-#[must_use]
-pub fn page_sum(bytes: &[u8]) -> u64 {
-    XxHash3_64::oneshot(bytes)
-}
 
-/// The sum of a group from the sums of its pages: xxh3-64 over them as little-endian bytes.
-#[must_use]
-pub fn fold(sums: &[u64]) -> u64 {
-    let bytes: Vec<u8> = sums.iter().flat_map(|sum| sum.to_le_bytes()).collect();
-    XxHash3_64::oneshot(&bytes)
-}
 
 /// Something to be dropped when nothing touches a batch's pages any more: pins, a lease, a permit.
 pub struct Hold(#[allow(dead_code, reason = "it is only ever dropped")] Option<Box<dyn Any + Send>>);

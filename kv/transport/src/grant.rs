@@ -31,7 +31,7 @@ pub struct GrantToken(pub [u8; 16]);
 impl fmt::Debug for GrantToken {
     /// Shows a fingerprint, never the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GrantToken(#{:08x})", super::batch::page_sum(&self.0) as u32)
+        write!(f, "GrantToken(#{:08x})", crate::checksum::page_sum(&self.0) as u32)
     }
 }
 

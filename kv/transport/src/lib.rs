@@ -21,6 +21,7 @@
 //! bytes of this plane are not encrypted. A peer that maps a region (`shm`) or holds its UCX key could read more than its
 //! grant names if its own code were hostile; `tcp` gives nothing beyond the grant. See each transport.
 
+mod checksum;
 mod batch;
 mod selection;
 mod copy;
@@ -56,8 +57,8 @@ pub use batch::PAGE_BYTES_MAX;
 pub use batch::PAGES_MAX;
 pub use batch::Page;
 pub use batch::RegionId;
-pub use batch::fold;
-pub use batch::page_sum;
+pub use checksum::fold;
+pub use checksum::page_sum;
 pub use selection::PROBE_LIMIT;
 pub use selection::Ways;
 pub use descriptor::Descriptor;

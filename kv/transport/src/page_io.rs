@@ -13,7 +13,7 @@ use twox_hash::XxHash3_64;
 use crate::batch::Checksums;
 use crate::batch::Segment;
 use crate::batch::Verifier;
-use crate::batch::page_sum;
+use crate::checksum::page_sum;
 use crate::batch::segments;
 use crate::error::TransferError;
 use crate::region::Region;

@@ -12,7 +12,7 @@ mod x86;
 
 use std::ptr;
 
-use super::batch::page_sum;
+use crate::checksum::page_sum;
 
 /// From here on stores go past the cache. Less is used again soon, more likely than not.
 #[cfg(target_arch = "x86_64")]

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::super::batch::page_sum;
+use crate::checksum::page_sum;
 use super::*;
 
 /// Copies within one buffer, at these places in it, and compares with the plain way.
