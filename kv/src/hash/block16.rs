@@ -16,7 +16,7 @@ const LEN: u64 = 80;
 
 /// Two words mixed with two of the secret.
 #[inline]
-fn mix((a, b): (u64, u64), at: usize) -> u64 {
+fn mix([a, b]: [u64; 2], at: usize) -> u64 {
     let product = u128::from(a ^ SECRET[at]) * u128::from(b ^ SECRET[at + 1]);
     product as u64 ^ (product >> 64) as u64
 }
@@ -29,7 +29,7 @@ fn avalanche(mut hash: u64) -> u64 {
 }
 
 #[inline]
-fn sum((a, b): (u64, u64)) -> u64 {
+fn sum([a, b]: [u64; 2]) -> u64 {
     a.wrapping_add(b)
 }
 
@@ -37,9 +37,9 @@ fn sum((a, b): (u64, u64)) -> u64 {
 #[inline]
 pub(super) fn hash(before: u128, tokens: &[TokenId; 16]) -> u128 {
     let word = |at: usize| u64::from(tokens[2 * at]) | u64::from(tokens[2 * at + 1]) << 32;
-    let pair = |at: usize| (word(2 * at), word(2 * at + 1));
+    let pair = |at: usize| [word(2 * at), word(2 * at + 1)];
     let (first, second, third, fourth) = (pair(0), pair(1), pair(2), pair(3));
-    let parent = (before as u64, (before >> 64) as u64);
+    let parent = [before as u64, (before >> 64) as u64];
     let (mut low, mut high) = (LEN.wrapping_mul(PRIME_1), 0u64);
     // Bytes 32 to 47 twice, then 16 to 31 with 48 to 63, then 0 to 15 with 64 to 79.
     low = low.wrapping_add(mix(second, 8)) ^ sum(second);
