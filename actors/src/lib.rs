@@ -7,6 +7,7 @@
 //! - [`catalog`] lists the models and workers in the cluster.
 #![forbid(unsafe_code)]
 
+pub mod engine_handle;
 pub mod catalog;
 pub mod kv_cache_stats;
 pub mod client;

@@ -8,15 +8,10 @@
 //! If it dies: transfers under way break and their requests compute by themselves; tickets end with their streams or by
 //! their lease; the next life starts a new data plane, to which peers connect anew.
 
-mod face;
-mod flight;
-mod give;
-mod hold;
+pub mod agent;
+mod producer;
 pub mod lease;
-mod live;
-mod pull;
-mod raise;
-mod reorder;
+mod consumer;
 #[cfg(test)]
 mod tests;
 mod wire;
@@ -52,12 +47,12 @@ use starling_kv_transport::TransferError;
 use starling_kv_transport::TransportKind;
 use starling_kv_transport::Ways;
 
-pub(crate) use face::KvFace;
-pub(crate) use face::Place;
-pub(crate) use hold::KvDoor;
-pub(crate) use pull::Heard;
-pub(crate) use pull::Pull;
-pub(crate) use pull::pull;
+pub(crate) use agent::connector::KvFace;
+pub(crate) use agent::connector::Place;
+pub(crate) use producer::KvDoor;
+pub(crate) use consumer::Heard;
+pub(crate) use consumer::Pull;
+pub(crate) use consumer::pull;
 
 use crate::handle_slot::Seat;
 use crate::handle_slot::Seated;

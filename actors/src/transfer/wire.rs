@@ -13,8 +13,8 @@ use starling_kv_transport::GrantToken;
 
 use super::lease::Granted;
 use super::lease::HolderTicket;
-use super::lease::holder::Asked;
-use super::lease::holder::Word;
+use super::lease::producer::Asked;
+use super::lease::producer::Word;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::generate::GenerateSpec;
 

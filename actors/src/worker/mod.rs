@@ -8,23 +8,15 @@
 //! If it dies: its streams end with a typed fault, its KV blocks are lost, indexers see their subscription end
 //! and take a new inventory; it is started again with an empty engine.
 
-mod blocks;
-mod doors;
-mod engine_handle;
-mod engine_thread;
-mod forward;
-mod guide;
-mod leaving;
-mod ledger;
-mod meter;
-mod patience;
-mod port;
-mod publisher;
-mod source;
-mod takeover;
+pub mod disagg;
+pub mod migration;
+pub mod handlers;
+mod engine_loop;
+mod structured_output;
+mod request_table;
+mod kv_event_publisher;
 #[cfg(test)]
 mod tests;
-mod watchdog;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,23 +60,23 @@ use crate::transfer::AgentShared;
 use crate::transfer::KvDoor;
 use crate::tree::EngineManner;
 use crate::tree::WorkerRole;
-pub(crate) use blocks::Blocks;
-pub(crate) use blocks::Lent;
-pub(crate) use blocks::Returns;
-pub(crate) use blocks::Room;
-pub(crate) use blocks::RoomAsk;
-pub(crate) use blocks::Watch;
-pub(crate) use forward::InFlightGuard;
-pub(crate) use guide::prepare;
-pub(crate) use leaving::Arrivals;
-pub(crate) use leaving::Leaving;
-pub(crate) use leaving::LentLive;
-pub(crate) use port::AnswerStart;
-pub(crate) use port::CancelGuard;
-pub(crate) use port::Command;
-pub(crate) use port::Delivery;
-pub(crate) use port::Port;
-pub(crate) use port::Submission;
+pub(crate) use crate::engine_handle::blocks::Blocks;
+pub(crate) use crate::engine_handle::blocks::Lent;
+pub(crate) use crate::engine_handle::blocks::Returns;
+pub(crate) use crate::engine_handle::blocks::Room;
+pub(crate) use crate::engine_handle::blocks::RoomAsk;
+pub(crate) use crate::engine_handle::blocks::Watch;
+pub(crate) use handlers::response_stream::InFlightGuard;
+pub(crate) use structured_output::prepare;
+pub(crate) use migration::outbound::Arrivals;
+pub(crate) use migration::outbound::Leaving;
+pub(crate) use migration::outbound::LentLive;
+pub(crate) use crate::engine_handle::handle::AnswerStart;
+pub(crate) use crate::engine_handle::handle::CancelGuard;
+pub(crate) use crate::engine_handle::handle::Command;
+pub(crate) use crate::engine_handle::handle::Delivery;
+pub(crate) use crate::engine_handle::handle::Port;
+pub(crate) use crate::engine_handle::handle::Submission;
 use starling_protocol::constraints::ADAPTER;
 use starling_protocol::disagg::KvLink;
 use starling_protocol::disagg::Role;
@@ -94,14 +86,14 @@ use starling_protocol::load::LoadReport;
 use starling_router::catalog::MODEL_VERSION;
 use starling_router::catalog::SILENT;
 
-use doors::EventsDoor;
-use doors::GenerateDoor;
-use engine_handle::ENGINES_MAX;
-use engine_handle::EngineThread;
-use engine_thread::EngineArgs;
-use engine_thread::EngineNews;
-use port::COMMANDS_MAX;
-use port::Cancels;
+use handlers::generate::EventsDoor;
+use handlers::generate::GenerateDoor;
+use engine_loop::thread::ENGINES_MAX;
+use engine_loop::thread::EngineThread;
+use engine_loop::EngineArgs;
+use engine_loop::EngineNews;
+use crate::engine_handle::handle::COMMANDS_MAX;
+use crate::engine_handle::handle::Cancels;
 
 /// Streams of one worker, requests and subscribers together.
 const STREAMS_MAX: usize = 16_384;

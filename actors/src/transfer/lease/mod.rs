@@ -7,9 +7,9 @@
 //! Two rules carry the rest. Every ticket ends, by its lease if by nothing else, and its end gives every block back: pins
 //! there, room here. And room that a transport may still write to is given back only when the transport has let go of it.
 
-pub mod fair;
-pub mod holder;
-pub mod taker;
+pub mod deficit_round_robin;
+pub mod producer;
+pub mod consumer;
 #[cfg(test)]
 mod tests;
 

@@ -1,9 +1,12 @@
 //! The thread that steps an engine: commands in between steps, deltas out after each.
 //!
-//! Owned by the worker actor, through [`super::engine_handle`]. Owns the engine, the ledger of live requests and
+//! Owned by the worker actor, through [`super::engine_loop::thread`]. Owns the engine, the ledger of live requests and
 //! the event publisher. Never: waits for a client (outboxes hold a request's whole budget), nor for a subscriber.
-//! Bounds: [`super::port::COMMANDS_MAX`] commands; the engine's own limits on sequences.
+//! Bounds: [`crate::engine_handle::handle::COMMANDS_MAX`] commands; the engine's own limits on sequences.
 //! If it dies: the actor hears of it and fails, every outbox closes, streams end with a typed fault.
+
+pub(crate) mod load_metrics;
+pub(crate) mod thread;
 
 use std::collections::HashMap;
 use std::panic::AssertUnwindSafe;
@@ -42,23 +45,23 @@ use starling_protocol::model::EngineLimits;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 
-use super::blocks::Blocks;
-use super::blocks::Lending;
-use super::blocks::Returns;
-use super::leaving::Departures;
-use super::leaving::Luggage;
-use super::leaving::TakenOver;
-use super::ledger::Applied;
-use super::ledger::Ledger;
-use super::ledger::RequestKey;
-use super::meter::Meter;
-use super::port::AnswerStart;
-use super::port::Cancels;
-use super::port::Command;
-use super::port::Delivery;
-use super::port::Submission;
-use super::publisher::Publisher;
-use super::watchdog::Watchdog;
+use crate::engine_handle::blocks::Blocks;
+use crate::engine_handle::blocks::Lending;
+use crate::engine_handle::blocks::Returns;
+use super::migration::outbound::Departures;
+use super::migration::outbound::Luggage;
+use super::migration::outbound::TakenOver;
+use super::request_table::Applied;
+use super::request_table::Ledger;
+use super::request_table::RequestKey;
+use load_metrics::Meter;
+use crate::engine_handle::handle::AnswerStart;
+use crate::engine_handle::handle::Cancels;
+use crate::engine_handle::handle::Command;
+use crate::engine_handle::handle::Delivery;
+use crate::engine_handle::handle::Submission;
+use super::kv_event_publisher::Publisher;
+use crate::engine_handle::watchdog::Watchdog;
 use crate::transfer::AgentShared;
 use crate::transfer::KvFace;
 use crate::transfer::Place;

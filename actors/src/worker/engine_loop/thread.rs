@@ -13,10 +13,10 @@ use starling_engine::stall::CHECK_INTERVAL;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 
-use super::engine_thread::EngineArgs;
-use super::engine_thread::run;
-use super::port::Command;
-use super::watchdog::Watchdog;
+use super::EngineArgs;
+use super::run;
+use crate::engine_handle::handle::Command;
+use crate::engine_handle::watchdog::Watchdog;
 
 /// Engines per worker, including abandoned ones. Each holds a KV pool until its thread exits.
 pub(super) const ENGINES_MAX: usize = 3;

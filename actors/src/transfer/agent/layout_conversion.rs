@@ -1,6 +1,6 @@
 //! Blocks of another order, turned into those of this worker where they lie.
 //!
-//! Called by [`super::flight`] once their bytes were verified and before they count as come. Never: touches a block that
+//! Called by [`super::inflight`] once their bytes were verified and before they count as come. Never: touches a block that
 //! somebody else may read or write; the caller owns those it names. Bounds: room for two blocks.
 
 use starling_engine::backend::BlockSlot;

@@ -1,6 +1,6 @@
 //! One transfer: some blocks of one ticket, from a holder's memory into room that is reserved here.
 //!
-//! Called by [`super::face`]; calls a session. A [`Flight`] is held by the transfer's task and by every batch of it; the
+//! Called by [`super::connector`]; calls a session. A [`Flight`] is held by the transfer's task and by every batch of it; the
 //! last of them to let go lands it. So a task that is aborted lands its flight only when no transport writes any more.
 
 use std::collections::BTreeMap;
@@ -18,13 +18,13 @@ use starling_kv_transport::Refusal;
 use starling_kv_transport::TransferError;
 use starling_metrics::Metric;
 
-use super::face::KvFace;
-use super::face::Leg;
-use super::lease::End;
-use super::lease::Party;
-use super::lease::TakerTicket;
-use super::lease::taker::Piece;
-use super::reorder::Reorder;
+use super::connector::KvFace;
+use super::connector::Leg;
+use crate::transfer::lease::End;
+use crate::transfer::lease::Party;
+use crate::transfer::lease::TakerTicket;
+use crate::transfer::lease::consumer::Piece;
+use super::layout_conversion::Reorder;
 
 /// How long a transfer may take beside what its bytes need at 64 MiB/s.
 const SLACK: Duration = Duration::from_millis(1_500);

@@ -3,6 +3,10 @@
 //! Called by links and local opens. One task a ticket, owned by the worker's life. Refusals are typed and come before any
 //! accept. Whatever ends the task, its guards give the pins back, revoke the grants and cancel the sequence.
 
+pub(crate) mod onboard;
+pub(crate) mod migration;
+pub(crate) mod prefix;
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::TrySendError;
@@ -35,15 +39,15 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
 use super::AgentFace;
-use super::face::KvFace;
-use super::give;
+use super::agent::connector::KvFace;
+
 use super::lease::End;
 use super::lease::Granted;
 use super::lease::HolderTicket;
 use super::lease::Limits;
-use super::lease::holder::Refusal;
-use super::lease::holder::Word;
-use super::live;
+use super::lease::producer::Refusal;
+use super::lease::producer::Word;
+
 use super::wire::KvAsk;
 use super::wire::KvOpened;
 use super::wire::Say;
@@ -243,8 +247,8 @@ async fn hold(held: Held, ended: oneshot::Receiver<End>, (tx, mut rx): (StreamTx
         end = ended => end.unwrap_or(End::PeerGone),
         end = async {
             match held.ask.live {
-                None if !(held.ask.compute && held.ask.whole) => give::serve(&held, &tx, &mut rx).await,
-                live => live::serve(&held, live, &tx, &mut rx).await,
+                None if !(held.ask.compute && held.ask.whole) => prefix::serve(&held, &tx, &mut rx).await,
+                live => migration::serve(&held, live, &tx, &mut rx).await,
             }
         } => end,
         () = tokio::time::sleep(context.time_left) => End::Aborted,

@@ -26,25 +26,25 @@ use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::sync::watch;
 
-use super::AgentShared;
-use super::flight;
-use super::lease::End;
-use super::lease::Granted;
-use super::lease::HolderTicket;
-use super::lease::Limits;
-use super::lease::NotOpen;
-use super::lease::Party;
-use super::lease::TakerTicket;
-use super::lease::holder::Asked;
-use super::lease::holder::Holder;
-use super::lease::holder::HolderEffect;
-use super::lease::holder::Refusal;
-use super::lease::holder::Word;
-use super::lease::taker::Piece;
-use super::lease::taker::Taker;
-use super::lease::taker::TakerEffect;
-use super::lease::taker::Wanted;
-use super::raise;
+use crate::transfer::AgentShared;
+use super::inflight;
+use crate::transfer::lease::End;
+use crate::transfer::lease::Granted;
+use crate::transfer::lease::HolderTicket;
+use crate::transfer::lease::Limits;
+use crate::transfer::lease::NotOpen;
+use crate::transfer::lease::Party;
+use crate::transfer::lease::TakerTicket;
+use crate::transfer::lease::producer::Asked;
+use crate::transfer::lease::producer::Holder;
+use crate::transfer::lease::producer::HolderEffect;
+use crate::transfer::lease::producer::Refusal;
+use crate::transfer::lease::producer::Word;
+use crate::transfer::lease::consumer::Piece;
+use crate::transfer::lease::consumer::Taker;
+use crate::transfer::lease::consumer::TakerEffect;
+use crate::transfer::lease::consumer::Wanted;
+use crate::transfer::producer::onboard;
 use crate::worker::Arrivals;
 use crate::worker::Blocks;
 use crate::worker::Returns;
@@ -163,7 +163,7 @@ impl KvFace {
             numbers,
             memory,
             lower,
-            raises: raise::permits(),
+            raises: onboard::permits(),
             returns: returns.clone(),
             agent: agent.clone(),
             arrivals: Arc::default(),
@@ -280,9 +280,9 @@ impl KvFace {
     /// Starts the transfers from a holder whose turn it is.
     pub(crate) fn pump(self: &Arc<Self>, holder: &Party) {
         while let Some((ticket, pieces, leg)) = self.next(holder) {
-            let flight = flight::Flight::new(self, holder, ticket, pieces);
+            let flight = inflight::Flight::new(self, holder, ticket, pieces);
             // A set that is full or closed drops the flight, which lands as broken.
-            self.tasks.spawn(flight::fly(flight, leg));
+            self.tasks.spawn(inflight::fly(flight, leg));
         }
     }
 

@@ -10,7 +10,7 @@ use starling_engine::stall::CHECK_INTERVAL;
 use starling_engine::stall::Heartbeat;
 use starling_engine::stall::StallTimer;
 
-use super::port::Command;
+use super::handle::Command;
 
 /// Progress of one engine thread.
 #[derive(Debug, Default)]

@@ -1,6 +1,6 @@
 //! Who is served next from one peer: deficit round robin over requests.
 //!
-//! Called by [`super::taker`]. Each request in its turn gets a quantum of bytes; what it does not use is lost when its queue
+//! Called by [`super::consumer`]. Each request in its turn gets a quantum of bytes; what it does not use is lost when its queue
 //! is empty and kept while its next piece is larger. Never: starves a request. Bounds: those of what is pushed.
 //! The method is that of Shreedhar and Varghese, "Efficient Fair Queuing using Deficit Round Robin" (1995).
 

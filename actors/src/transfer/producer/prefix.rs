@@ -1,6 +1,6 @@
 //! What a holder gives of a chain: what is on its device, or becomes ready there; then what its lower tiers still have.
 //!
-//! Called by [`super::hold`] for a ticket whose request does not run here. Never: a block before those that come before it in
+//! Called by [`crate::transfer::producer`] for a ticket whose request does not run here. Never: a block before those that come before it in
 //! the chain. Bounds: those of the ticket. Whatever ends the ticket drops what is on its way, and its guards give it back.
 
 use starling_cluster::transport::stream::StreamRx;
@@ -11,19 +11,19 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio::time::interval;
 
-use super::hold::GrantGuard;
-use super::hold::Held;
-use super::hold::STUCK;
-use super::hold::Work;
-use super::hold::grant;
-use super::hold::hear;
-use super::hold::issue;
-use super::hold::say;
-use super::lease::End;
-use super::lease::Limits;
-use super::raise::Filled;
-use super::raise::raise;
-use super::wire::Told;
+use super::GrantGuard;
+use super::Held;
+use super::STUCK;
+use super::Work;
+use super::grant;
+use super::hear;
+use super::issue;
+use super::say;
+use crate::transfer::lease::End;
+use crate::transfer::lease::Limits;
+use super::onboard::Filled;
+use super::onboard::raise;
+use crate::transfer::wire::Told;
 use crate::worker::Command;
 use crate::worker::Lent;
 use crate::worker::Watch;

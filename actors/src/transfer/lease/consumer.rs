@@ -20,7 +20,7 @@ use super::Limits;
 use super::NotOpen;
 use super::Party;
 use super::TakerTicket;
-use super::fair::Fair;
+use super::deficit_round_robin::Fair;
 
 /// What is wanted of whom.
 #[derive(Debug, Clone, PartialEq, Eq)]

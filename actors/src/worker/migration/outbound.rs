@@ -22,12 +22,12 @@ use starling_ids::RequestId;
 use starling_ids::TokenId;
 use tokio::sync::mpsc;
 
-use super::blocks::Blocks;
-use super::blocks::Returns;
-use super::ledger::Ledger;
-use super::ledger::RequestKey;
-use super::port::Delivery;
-use super::port::Submission;
+use crate::engine_handle::blocks::Blocks;
+use crate::engine_handle::blocks::Returns;
+use crate::worker::request_table::Ledger;
+use crate::worker::request_table::RequestKey;
+use crate::engine_handle::handle::Delivery;
+use crate::engine_handle::handle::Submission;
 
 /// The live requests of one life of a worker by what others call them.
 #[derive(Debug, Default)]

@@ -17,9 +17,9 @@ use starling_kv::pool::ReturnBin;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
-use super::ledger::RequestKey;
-use super::port::Command;
-use super::port::Submission;
+use crate::worker::request_table::RequestKey;
+use super::handle::Command;
+use super::handle::Submission;
 
 /// Blocks that nobody holds any more, on their way back to the engine.
 #[derive(Debug)]

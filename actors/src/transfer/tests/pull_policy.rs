@@ -33,7 +33,7 @@ use crate::transfer::Pull;
 use crate::transfer::lease::End;
 use crate::transfer::lease::HolderTicket;
 use crate::transfer::lease::Limits;
-use crate::transfer::pull;
+use crate::transfer::consumer;
 use crate::transfer::wire::KvOpened;
 use crate::worker::Blocks;
 use starling_protocol::disagg::KvSource;

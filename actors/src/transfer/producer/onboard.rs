@@ -1,6 +1,6 @@
 //! What a holder has of a chain on its lower tiers, read into room of its device for a taker.
 //!
-//! Called by [`super::hold`] once the device has no more of it. The engine gives room between two of its steps; everything else
+//! Called by [`crate::transfer::producer`] once the device has no more of it. The engine gives room between two of its steps; everything else
 //! happens beside it, on a blocking thread: the tiers' threads read and verify, and what came is compared with what was asked for,
 //! written to its room and summed for the grant. The room goes back with the ticket: the taker has the blocks then, and the tiers
 //! still have them. Never: grants a block that is not the one that was asked for; waits longer than [`LIMIT`].
@@ -24,9 +24,9 @@ use tokio::sync::SemaphorePermit;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
-use super::face::KvFace;
-use super::hold::Held;
-use super::lease::Granted;
+use crate::transfer::agent::connector::KvFace;
+use super::Held;
+use crate::transfer::lease::Granted;
 use crate::worker::Blocks;
 use crate::worker::Command;
 use crate::worker::Port;

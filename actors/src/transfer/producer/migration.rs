@@ -1,6 +1,6 @@
 //! The side that a running request leaves: grants its blocks while it goes on, then hands it over.
 //!
-//! Called by [`super::hold`] for a ticket about a live request. What is full is granted at once, then each block as it
+//! Called by [`crate::transfer::producer`] for a ticket about a live request. What is full is granted at once, then each block as it
 //! becomes full; when the taker says that it has caught up, the request ends here and the rest of its blocks is granted,
 //! with all its tokens. Whatever ends this before leaves the request where it is. A prompt that is computed for the taker
 //! goes the same way: it is handed over with its first token, without a word.
@@ -17,17 +17,17 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio::time::interval;
 
-use super::hold::GrantGuard;
-use super::hold::Held;
-use super::hold::STUCK;
-use super::hold::Work;
-use super::hold::grant;
-use super::hold::hear;
-use super::hold::say;
-use super::lease::End;
-use super::lease::Limits;
-use super::lease::holder::Word;
-use super::wire::Told;
+use super::GrantGuard;
+use super::Held;
+use super::STUCK;
+use super::Work;
+use super::grant;
+use super::hear;
+use super::say;
+use crate::transfer::lease::End;
+use crate::transfer::lease::Limits;
+use crate::transfer::lease::producer::Word;
+use crate::transfer::wire::Told;
 use crate::worker::Blocks;
 use crate::worker::Command;
 use crate::worker::Leaving;

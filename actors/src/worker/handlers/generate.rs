@@ -26,27 +26,27 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio::time::timeout;
 
-use super::WorkerShared;
-use super::forward::InFlightGuard;
-use super::forward::RequestStream;
-use super::forward::Subscription;
-use super::forward::TypedEnd;
-use super::forward::Wish;
-use super::forward::forward;
-use super::forward::publish;
-use super::guide::prepare;
-use super::ledger::RequestKey;
-use super::port::AnswerStart;
-use super::port::CancelGuard;
-use super::port::Command;
-use super::port::Delivery;
-use super::port::Port;
-use super::port::Submission;
-use super::port::Subscribed;
-use super::source;
-use super::source::Sourced;
-use super::takeover;
-use super::takeover::Arriving;
+use crate::worker::WorkerShared;
+use super::response_stream::InFlightGuard;
+use super::response_stream::RequestStream;
+use super::response_stream::Subscription;
+use super::response_stream::TypedEnd;
+use super::response_stream::Wish;
+use super::response_stream::forward;
+use super::response_stream::publish;
+use crate::worker::structured_output::prepare;
+use crate::worker::request_table::RequestKey;
+use crate::engine_handle::handle::AnswerStart;
+use crate::engine_handle::handle::CancelGuard;
+use crate::engine_handle::handle::Command;
+use crate::engine_handle::handle::Delivery;
+use crate::engine_handle::handle::Port;
+use crate::engine_handle::handle::Submission;
+use crate::engine_handle::handle::Subscribed;
+use crate::worker::disagg::remote_prefill;
+use crate::worker::disagg::remote_prefill::Sourced;
+use crate::worker::migration::inbound;
+use crate::worker::migration::inbound::Arriving;
 use starling_protocol::generate::Accepted;
 use starling_protocol::generate::GUIDE;
 use starling_protocol::generate::GenerateSpec;
@@ -197,13 +197,13 @@ fn begin(
     if let Some(moves) = moves {
         let kv = kv.ok_or_else(|| Fault::new(FaultKind::Draining, "running requests are not taken over here"))?;
         let arriving = Arriving { shared, port, kv, moves, spec, context, seed, key, outbox };
-        return Ok(Begin::Apart(takeover::run(arriving).boxed()));
+        return Ok(Begin::Apart(inbound::run(arriving).boxed()));
     }
     let kv_blocks = port.limits.get().map_or(0, |limits| limits.kv_blocks);
-    match source.zip(kv.filter(|_| source::fits(&shared, &spec, kv_blocks))) {
+    match source.zip(kv.filter(|_| remote_prefill::fits(&shared, &spec, kv_blocks))) {
         Some((source, kv)) => {
             let sourced = Sourced { shared, port, kv, source, spec, context, seed, key, outbox };
-            Ok(Begin::Apart(source::run(sourced).boxed()))
+            Ok(Begin::Apart(remote_prefill::run(sourced).boxed()))
         }
         None => Ok(Begin::Here(Box::new(spec))),
     }

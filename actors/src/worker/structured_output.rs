@@ -13,8 +13,8 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::WorkerShared;
-use super::doors::overloaded;
-use super::doors::refusal;
+use super::handlers::generate::overloaded;
+use super::handlers::generate::refusal;
 
 /// Well below what a client waits for a worker's yes or no.
 const WAIT_MAX: Duration = Duration::from_secs(5);

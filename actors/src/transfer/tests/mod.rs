@@ -1,4 +1,4 @@
-mod rows;
+mod lease_failures;
 
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
@@ -20,11 +20,11 @@ use starling_protocol::generate::GenerateFrame;
 use starling_protocol::generate::GenerateSpec;
 use std::sync::Arc;
 
-mod guided;
-mod moving;
-mod raised;
-mod relaid;
-mod worth;
+mod structured_output;
+mod migration;
+mod offloaded_blocks;
+mod layout_conversion;
+mod pull_policy;
 
 fn simulated() -> Arc<dyn LoadedModel> {
     let options = ModelOptions {

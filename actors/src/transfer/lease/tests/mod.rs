@@ -6,19 +6,19 @@ use starling_ids::NodeId;
 use starling_ids::RequestId;
 use starling_ids::WorkerId;
 
-use super::holder::Asked;
-use super::holder::Holder;
-use super::holder::HolderEffect;
-use super::holder::Refusal;
-use super::holder::Word;
-use super::taker::Piece;
-use super::taker::Taker;
-use super::taker::TakerEffect;
-use super::taker::Wanted;
+use super::producer::Asked;
+use super::producer::Holder;
+use super::producer::HolderEffect;
+use super::producer::Refusal;
+use super::producer::Word;
+use super::consumer::Piece;
+use super::consumer::Taker;
+use super::consumer::TakerEffect;
+use super::consumer::Wanted;
 use super::*;
 
 mod layouts;
-mod world;
+mod lossy_network;
 
 const LAYOUT: (u64, u64) = (7, 100);
 

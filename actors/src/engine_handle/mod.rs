@@ -1,0 +1,5 @@
+//! TODO: describe this module.
+
+pub(crate) mod watchdog;
+pub(crate) mod handle;
+pub(crate) mod blocks;

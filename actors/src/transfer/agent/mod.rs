@@ -1,0 +1,5 @@
+//! TODO: describe this module.
+
+pub(crate) mod layout_conversion;
+pub(crate) mod inflight;
+pub(crate) mod connector;

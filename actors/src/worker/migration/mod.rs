@@ -1,0 +1,4 @@
+//! TODO: describe this module.
+
+pub(crate) mod inbound;
+pub(crate) mod outbound;
