@@ -7,7 +7,7 @@
 pub use starling_actors::tree::Node;
 pub use starling_actors::tree::NodeError;
 pub use starling_actors::tree::NodeOptions;
-pub use starling_actors::tree::WorkerRole;
+pub use starling_actors::worker::config::WorkerRole;
 pub use starling_engine::Engine;
 pub use starling_engine::EngineError;
 pub use crate::config::EngineKind;

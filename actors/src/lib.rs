@@ -7,7 +7,7 @@
 //! - [`catalog`] lists the models and workers in the cluster.
 #![forbid(unsafe_code)]
 
-pub mod engine_handle;
+mod engine_handle;
 pub mod catalog;
 pub mod kv_cache_stats;
 pub mod client;
@@ -18,6 +18,6 @@ pub mod router;
 mod handle_slot;
 #[cfg(test)]
 mod test_harness;
-pub mod transfer;
+mod transfer;
 pub mod tree;
 pub mod worker;

@@ -46,7 +46,7 @@ use crate::client::Call;
 use crate::client::GenerateStream;
 use crate::tree::Node;
 use crate::tree::NodeOptions;
-use crate::tree::WorkerRole;
+use crate::worker::config::WorkerRole;
 use starling_protocol::disagg::Role;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::GenerateFrame;

@@ -16,10 +16,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_actors::planner::PlannerOptions;
-use starling_actors::tree::EngineManner;
 use starling_backend_cpu::Activations;
 use starling_backend_remote::Dialect;
 use starling_backend_cpu::KernelChoice;
+use starling_actors::worker::config::EngineManner;
 use starling_hub::HubModel;
 use starling_backend_remote::ServerOptions;
 use starling_engine::simulated::Timing;

@@ -22,7 +22,7 @@ use super::settings::setting;
 use starling_actors::planner::PlannerOptions;
 use starling_actors::planner::scaling_hook::Hook;
 use starling_actors::planner::policy::Rules;
-use starling_actors::tree::EngineManner;
+use starling_actors::worker::config::EngineManner;
 use starling_cluster::discovery::LABEL_MAX;
 use starling_cluster::membership::Seeds;
 use starling_backend_cpu::Activations;

@@ -28,7 +28,7 @@ use std::time::SystemTime;
 use metrics_exporter_prometheus::PrometheusHandle;
 use starling_actors::tree;
 use starling_actors::tree::NodeOptions;
-use starling_actors::tree::WorkerRole;
+use starling_actors::worker::config::WorkerRole;
 use starling_cluster::config::ClusterConfig;
 use starling_cluster::config::Timings;
 use starling_cluster::discovery::Instance;

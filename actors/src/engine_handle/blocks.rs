@@ -1,25 +1,16 @@
-//! Blocks on their way between an engine and transfers: guards, and what the engine thread does with them.
-//!
-//! Called by the engine thread between two steps and by the transfer agent. A block that is lent or reserved lies in a
-//! [`Blocks`], whose drop gives it back: whoever is aborted, wherever, leaks none. Never: waits.
-//! Bounds: the engine lends at most half of its pool; one watch per open ticket.
+//! The description of an engine's KV pool, and guards that return pinned or reserved blocks to it on drop.
 
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
-use starling_engine::Engine;
 use starling_engine::Waker;
 use starling_engine::backend::BlockSlot;
-use starling_ids::BlockHash;
-use starling_ids::TokenId;
-use starling_kv::hash::HashSeed;
+use starling_engine::backend::KvMemory;
+use starling_kv::layout::KvLayout;
+use starling_kv::offload::TierReader;
 use starling_kv::pool::ReturnBin;
-use tokio::sync::mpsc;
-use tokio::sync::oneshot;
 
-use crate::worker::request_table::RequestKey;
-use super::handle::Command;
-use super::handle::Submission;
+use super::command::Command;
 
 /// Blocks that nobody holds any more, on their way back to the engine.
 #[derive(Debug)]
@@ -86,122 +77,16 @@ impl Drop for Blocks {
     }
 }
 
-/// A chain whose blocks are lent as they become ready.
-#[derive(Debug)]
-pub(crate) struct Watch {
-    /// Of the full blocks of `tokens` that are wanted.
-    pub(crate) hashes: Vec<BlockHash>,
-    pub(crate) tokens: Arc<[TokenId]>,
-    /// The request that computes them; without one only what is here is lent.
-    pub(crate) work: Option<RequestKey>,
-    /// Holds a message for each block.
-    pub(crate) lent: mpsc::Sender<Lent>,
-    /// Blocks lent so far.
-    pub(crate) count: usize,
-}
-
-/// The next blocks of a chain.
-#[derive(Debug)]
-pub(crate) struct Lent {
-    pub(crate) pins: Blocks,
-    /// No more will come.
-    pub(crate) sealed: bool,
-}
-
-/// A chain of which a part is to come from elsewhere.
-#[derive(Debug)]
-pub(crate) struct RoomAsk {
-    pub(crate) hashes: Vec<BlockHash>,
-    pub(crate) tokens: Arc<[TokenId]>,
-    /// Room beside that of the chain.
-    pub(crate) extra: usize,
-    pub(crate) reply: oneshot::Sender<Option<Room>>,
-}
-
-/// What is here of it, pinned, and room for the rest.
-#[derive(Debug)]
-pub(crate) struct Room {
-    pub(crate) here: Blocks,
-    pub(crate) room: Blocks,
-}
-
-/// Blocks that came from elsewhere, and what to do then.
-#[derive(Debug)]
-pub(crate) struct Arrived {
-    /// Those before them.
-    pub(crate) here: Option<Blocks>,
-    /// Place of the first one in the chain of `tokens`.
-    pub(crate) first: usize,
-    pub(crate) ready: Option<Blocks>,
-    pub(crate) seed: HashSeed,
-    pub(crate) tokens: Arc<[TokenId]>,
-    pub(crate) then: Option<Box<Submission>>,
-}
-
-/// The chains that are being lent; owned by the engine thread.
-#[derive(Debug)]
-pub(crate) struct Lending {
-    returns: Arc<Returns>,
-    watches: Vec<Watch>,
-}
-
-impl Lending {
-    pub(crate) fn new(returns: Arc<Returns>) -> Self {
-        Self { returns, watches: Vec::new() }
-    }
-
-    /// Takes returned blocks back.
-    pub(crate) fn collect(&self, engine: &mut dyn Engine) {
-        let given = self.returns.take();
-        if !given.is_empty() {
-            engine.give_back(&given);
-        }
-    }
-
-    /// Begins to lend a chain.
-    pub(crate) fn watch(&mut self, watch: Watch) {
-        self.watches.push(watch);
-    }
-
-    /// Lends what became ready. `live` says whether a request still computes.
-    pub(crate) fn serve(&mut self, engine: &mut dyn Engine, live: impl Fn(RequestKey) -> bool) {
-        let returns = &self.returns;
-        self.watches.retain_mut(|watch| {
-            if watch.lent.is_closed() {
-                return false;
-            }
-            let slots = engine.lend(&watch.hashes, &watch.tokens, watch.count);
-            watch.count += slots.len();
-            let sealed = watch.count == watch.hashes.len() || !watch.work.is_some_and(&live);
-            if slots.is_empty() && !sealed {
-                return true;
-            }
-            // It has room for a message a block; one that is closed gives the pins back.
-            watch.lent.try_send(Lent { pins: Blocks::new(slots, returns), sealed }).is_ok() && !sealed
-        });
-    }
-
-    /// Pins the beginning of a chain that is here and reserves room for the rest of it.
-    pub(crate) fn room(&self, engine: &mut dyn Engine, ask: RoomAsk) {
-        let here = Blocks::new(engine.lend(&ask.hashes, &ask.tokens, 0), &self.returns);
-        let lacking = ask.hashes.len() - here.slots().len();
-        let room = engine.reserve(lacking + ask.extra).map(|slots| Blocks::new(slots, &self.returns));
-        // An asker that has gone gives both back.
-        ask.reply.send(room.map(|room| Room { here, room })).ok();
-    }
-
-    /// Makes blocks that came known.
-    pub(crate) fn adopt(&self, engine: &mut dyn Engine, arrived: &mut Arrived) {
-        if let Some(ready) = arrived.ready.take() {
-            let slots = ready.take();
-            // One that is filled in part is of no use without the rest of its request.
-            let full = arrived.tokens.len() / (engine.capabilities().card.block_tokens as usize).max(1);
-            let (whole, part) = slots.split_at(slots.len().min(full.saturating_sub(arrived.first)));
-            engine.adopt(arrived.seed, &arrived.tokens, arrived.first, whole);
-            engine.give_back(part);
-        }
-        if let Some(here) = arrived.here.take() {
-            engine.give_back(&here.take());
-        }
-    }
+/// Where a worker's blocks lie, and how.
+#[derive(Debug, Clone)]
+pub(crate) struct Place {
+    /// Digest of their layout, and of all else that their bytes depend on.
+    pub(crate) layout: u64,
+    /// The layout, as far as its engine says.
+    pub(crate) shape: Option<KvLayout>,
+    /// What their numbers depend on; 0 when that cannot be said.
+    pub(crate) numbers: u64,
+    pub(crate) memory: KvMemory,
+    /// Reads what its engine keeps below the device, when there is a tier.
+    pub(crate) lower: Option<TierReader>,
 }

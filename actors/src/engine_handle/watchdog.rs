@@ -10,12 +10,12 @@ use starling_engine::stall::CHECK_INTERVAL;
 use starling_engine::stall::Heartbeat;
 use starling_engine::stall::StallTimer;
 
-use super::handle::Command;
+use super::command::Command;
 
 /// Progress of one engine thread.
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
-    pub(super) heartbeat: Heartbeat,
+    pub(crate) heartbeat: Heartbeat,
     silence_ms: AtomicU64,
     stalled: AtomicBool,
 }
@@ -26,12 +26,12 @@ impl Watchdog {
         Duration::from_millis(self.silence_ms.load(Ordering::Relaxed))
     }
 
-    pub(super) fn is_stalled(&self) -> bool {
+    pub(crate) fn is_stalled(&self) -> bool {
         self.stalled.load(Ordering::Relaxed)
     }
 
     /// Resolves when the engine has made no progress for `timeout`.
-    pub(super) async fn wait_for_stall(&self, timeout: Duration, commands: &SyncSender<Command>) {
+    pub(crate) async fn wait_for_stall(&self, timeout: Duration, commands: &SyncSender<Command>) {
         let mut timer = StallTimer::default();
         let mut previous = 0;
         while !timer.exceeds(timeout) {

@@ -15,29 +15,28 @@ use starling_cluster::transport::stream::StreamTx;
 use starling_ids::AttemptId;
 use starling_ids::TokenId;
 use starling_kv::layout::KvLayout;
-use tokio::sync::Notify;
-use tokio::sync::mpsc;
-use tokio::time::timeout;
-
-use super::agent::connector::KvFace;
-use super::agent::connector::News;
-use super::agent::connector::Way;
-use super::lease::End;
-use super::lease::HolderTicket;
-use super::lease::Party;
-use super::lease::TakerTicket;
-use super::lease::producer::Asked;
-use super::lease::producer::Word;
-use super::lease::consumer::Wanted;
-use super::wire::KvAsk;
-use super::wire::KvOpened;
-use super::wire::Say;
-use super::wire::Told;
-use crate::worker::Blocks;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::generate::GenerateSpec;
+use tokio::time::timeout;
+
+use crate::engine_handle::blocks::Blocks;
+use super::agent::connector::KvFace;
+use super::agent::lease_guards::ConsumerLease;
+use super::agent::message::ConsumerOp;
+use super::agent::message::News;
+use super::agent::message::Way;
+use super::lease::End;
+use super::lease::HolderTicket;
+use super::lease::Party;
+use super::lease::consumer::Wanted;
+use super::lease::producer::Asked;
+use super::lease::producer::Word;
+use super::wire::KvAsk;
+use super::wire::KvOpened;
+use super::wire::Say;
+use super::wire::Told;
 
 /// Longest wait for the holder's yes or no; it answers at once, so longer means that it is frozen.
 const OPEN_MAX: Duration = Duration::from_millis(1_500);
@@ -89,40 +88,28 @@ pub(crate) enum Heard {
     },
 }
 
-/// Ends a ticket when dropped.
-struct TicketGuard<'a>(&'a Arc<KvFace>, TakerTicket);
-
-impl Drop for TicketGuard<'_> {
-    fn drop(&mut self) {
-        self.0.end_taken(self.1, End::Aborted);
-    }
-}
-
 /// Brings blocks into `room`; what came, from block `first` on, and how it ended. What the holder says besides goes to `heard`.
 pub(crate) async fn pull(pull: &Pull<'_>, room: Blocks, mut heard: impl FnMut(Heard) + Send) -> (Option<Blocks>, End) {
     let holder = Party { worker: pull.source.worker.clone(), incarnation: pull.source.incarnation };
     let attempt = AttemptId(pull.context.attempt.0.saturating_add(1));
     let wanted = Wanted {
-        request: pull.context.request,
-        attempt,
         holder: holder.clone(),
         first: u32::try_from(pull.first).unwrap_or(u32::MAX),
-        room: room.take(),
+        room: room.slots().to_vec(),
         block_bytes: pull.kv.memory.block_bytes,
     };
-    let (ticket, mut news) = pull.kv.want(wanted);
-    let _guard = TicketGuard(pull.kv, ticket);
-    let end = match open(pull, ticket, &holder, attempt).await {
-        Ok(open) => bring(pull, &holder, (ticket, open), &mut news, &mut heard).await,
+    let Ok(mut lease) = pull.kv.want(wanted, room).await else { return (None, End::Broken) };
+    let end = match open(pull, &lease, &holder, attempt).await {
+        Ok(open) => bring(pull, &mut lease, open, &mut heard).await,
         Err(end) => end,
     };
-    pull.kv.end_taken(ticket, end);
+    lease.close(end);
     // What is under way has its own deadline.
     loop {
-        match news.recv().await {
+        match lease.events.recv().await {
             Some(News::Settled { end: how, ready }) => return (Some(ready), how),
             Some(News::Renew | News::Ended) => {}
-            None => return (None, end),
+            None => return (None, End::Broken),
         }
     }
 }
@@ -131,7 +118,6 @@ pub(crate) async fn pull(pull: &Pull<'_>, room: Blocks, mut heard: impl FnMut(He
 struct Open {
     theirs: HolderTicket,
     attempt: AttemptId,
-    landed: Arc<Notify>,
     stream: Opened,
 }
 
@@ -141,11 +127,11 @@ impl Open {
     }
 }
 
-async fn open(pull: &Pull<'_>, ticket: TakerTicket, holder: &Party, attempt: AttemptId) -> Result<Open, End> {
+async fn open(pull: &Pull<'_>, lease: &ConsumerLease, holder: &Party, attempt: AttemptId) -> Result<Open, End> {
     let kv = pull.kv;
     let asked = Asked {
         taker: kv.party.clone(),
-        ticket,
+        ticket: lease.ticket,
         holder: holder.clone(),
         request: pull.context.request,
         attempt,
@@ -193,8 +179,9 @@ async fn open(pull: &Pull<'_>, ticket: TakerTicket, holder: &Party, attempt: Att
         tracing::warn!(holder = %holder.worker, %error, "no way to its memory; computing here");
         End::Broken
     })?;
-    let landed = kv.accepted(ticket, opened.ticket, Way { session, region, order }).map_err(|_| End::Expired)?;
-    Ok(Open { theirs: opened.ticket, attempt, landed, stream })
+    let route = Way { session, region, order };
+    lease.call(|reply| ConsumerOp::Accepted { remote: opened.ticket, route, reply }).await.map_err(|_| End::Expired)?;
+    Ok(Open { theirs: opened.ticket, attempt, stream })
 }
 
 /// The holder's layout, when its blocks must be put into the order of those here.
@@ -210,17 +197,16 @@ fn other_order(kv: &KvFace, opened: &KvOpened) -> Result<Option<KvLayout>, End> 
 /// Listens to the holder until all it has to give is here.
 async fn bring(
     pull: &Pull<'_>,
-    holder: &Party,
-    (ticket, mut open): (TakerTicket, Open),
-    news: &mut mpsc::Receiver<News>,
+    lease: &mut ConsumerLease,
+    mut open: Open,
     heard: &mut (impl FnMut(Heard) + Send),
 ) -> End {
-    let kv = pull.kv;
+    let remote = open.theirs;
     let (mut granted, mut sealed, mut answered) = (0, false, !pull.source.compute);
     // A live request goes on until what it had at first is here.
     let (mut goes_on, mut cut) = (pull.live.is_some(), None);
     let end = loop {
-        if sealed && answered && kv.progress(ticket) >= granted {
+        if sealed && answered && !lease.events.is_closed() && *lease.progress.borrow() >= granted {
             if !goes_on {
                 break End::Complete;
             }
@@ -233,10 +219,9 @@ async fn bring(
             told = open.stream.rx.recv() => match told.and_then(Result::ok).map(|bytes| rmp_serde::from_slice(&bytes)) {
                 Some(Ok(Told::Blocks(grant, blocks))) => {
                     granted += blocks.iter().filter(|block| (pull.first..pull.blocks).contains(&(block.index as usize))).count();
-                    if kv.granted((ticket, open.theirs), grant, blocks).is_err() {
+                    if lease.call(|reply| ConsumerOp::Granted { remote, grant, blocks, reply }).await.is_err() {
                         break End::Expired;
                     }
-                    kv.pump(holder);
                 }
                 Some(Ok(Told::Frame(frame))) => {
                     answered = true;
@@ -253,7 +238,7 @@ async fn bring(
                     heard(Heard::Over);
                 }
                 Some(Ok(Told::Alive)) => {
-                    if kv.heard(ticket).is_err() {
+                    if lease.call(|reply| ConsumerOp::Heartbeat { reply }).await.is_err() {
                         break End::Expired;
                     }
                 }
@@ -261,8 +246,8 @@ async fn bring(
                 Some(Err(_)) => {}
                 None => break End::PeerGone,
             },
-            () = open.landed.notified() => {}
-            told = news.recv() => match told {
+            Ok(()) = lease.progress.changed() => {}
+            told = lease.events.recv() => match told {
                 // A word that was left out for want of credit is said again.
                 Some(News::Renew) => open.say(if cut.is_some() { Word::Cut } else { Word::Renew }),
                 // A transfer failed, or the lease is over; the settling follows.

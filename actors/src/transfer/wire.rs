@@ -10,13 +10,13 @@ use starling_ids::TokenId;
 use starling_kv::layout::KvLayout;
 use starling_kv_transport::Descriptor;
 use starling_kv_transport::GrantToken;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::GenerateSpec;
 
 use super::lease::Granted;
 use super::lease::HolderTicket;
 use super::lease::producer::Asked;
 use super::lease::producer::Word;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::GenerateSpec;
 
 /// The first body of a stream to a worker's KV endpoint.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

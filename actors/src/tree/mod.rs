@@ -18,6 +18,8 @@
 #[cfg(test)]
 mod tests;
 
+use crate::worker::config::WorkerRole;
+use crate::worker::config::EngineManner;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,9 +36,6 @@ use starling_cluster::supervision::SupervisorHandle;
 use starling_cluster::supervision::child;
 use starling_cluster::transport::stream::Fault;
 use starling_cluster::transport::stream::FaultKind;
-use starling_engine::LoadedModel;
-use starling_engine::simulated::faults::Fault as EngineFault;
-use starling_engine::stall::StallConfig;
 use starling_ids::BlockHash;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
@@ -46,7 +45,6 @@ use starling_kv::offload::TierOptions;
 use starling_kv_transport::Ways;
 use thiserror::Error;
 
-use crate::kv_cache_stats::CacheRow;
 use crate::catalog::model_cards;
 use crate::client::ClusterClient;
 use crate::indexer::Indexer;
@@ -64,40 +62,17 @@ use crate::transfer::AgentShared;
 use crate::transfer::TransferAgent;
 use crate::catalog::cache::View;
 use crate::worker::Worker;
-use crate::worker::WorkerShared;
+use crate::worker::admin::register_admin_ops;
+use crate::worker::register_endpoints;
+use crate::worker::context::WorkerShared;
 use starling_protocol::decision::Receipt;
-use starling_protocol::disagg::Role;
 use starling_protocol::endpoints;
 use starling_router::policy::PolicyConfig;
 use starling_router::policy::PolicyError;
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::SpreadRule;
 
-/// What a worker node computes with.
-#[derive(Clone)]
-pub struct WorkerRole {
-    /// The loaded model; every worker builds its own engine from it.
-    pub model: Arc<dyn LoadedModel>,
-    /// `embedded` or `simulated`: a label in tables.
-    pub engine: String,
-    /// How many workers, at least 1.
-    pub count: u16,
-    /// What they are for, until told otherwise.
-    pub duty: Role,
-}
 
-/// What the engines of a node have and do beside the model itself.
-#[derive(Debug, Clone, Default)]
-pub struct EngineManner {
-    /// They tell nothing of their blocks; routers guess them from what they gave where.
-    pub kv_silent: bool,
-    /// What is wrong with simulated ones from the beginning.
-    pub fault: EngineFault,
-    /// LoRA adapters that they have.
-    pub adapters: Vec<String>,
-    /// Stall detection thresholds.
-    pub stall: StallConfig,
-}
 
 /// Which parts of the cast a node runs.
 #[derive(Clone, Default)]
@@ -163,7 +138,7 @@ impl Node {
         let (workers, shard, supervisors) = (Vec::new(), None, Vec::new());
         let mut node = Self { mesh: mesh.clone(), client, workers, shard, supervisors };
         if let Some(role) = options.worker {
-            node.start_workers(role, (&options.tiers, options.engine.clone()), options.ways).await?;
+            node.start_workers(role, &options.tiers, &options.engine, options.ways).await?;
         }
         if let Some(knowledge) = knowledge {
             let NodeOptions { policy, queue, spread, joins, planner, .. } = options;
@@ -290,7 +265,8 @@ impl Node {
     async fn start_workers(
         &mut self,
         role: WorkerRole,
-        (tiers, manner): (&TierOptions, EngineManner),
+        tiers: &TierOptions,
+        manner: &EngineManner,
         ways: Ways,
     ) -> Result<(), NodeError> {
         let supervisor = self.mesh.supervisor().child_supervisor("workers", Policy::default()).await?;
@@ -302,16 +278,13 @@ impl Node {
         supervisor.add(child("transfer", "transfer-agent", Restart::Permanent, &handle, make)).await?;
         for index in 0..role.count {
             let shared =
-                WorkerShared::new(&self.mesh, index, &role, (Some(bundle), &agent), (tiers.clone(), manner.clone()));
+                WorkerShared::new(&self.mesh, index, &role, Some(bundle), &agent, tiers.clone(), manner.clone());
             self.workers.push(shared.clone());
-            let handle = shared.handle().clone();
+            register_endpoints(&shared);
             let make = move || (Worker, shared.clone());
-            supervisor.add(child(index.to_string(), "worker", Restart::Permanent, &handle, make)).await?;
+            supervisor.add(child(index.to_string(), "worker", Restart::Permanent, &Handle::new(), make)).await?;
         }
-        serve_caches(&self.mesh, self.workers.clone());
-        serve_roles(&self.mesh, &self.workers);
-        serve_drains(&self.mesh, &self.workers);
-        serve_faults(&self.mesh, &self.workers);
+        register_admin_ops(&self.mesh, &self.workers);
         Ok(())
     }
 
@@ -361,75 +334,9 @@ impl Node {
     }
 }
 
-/// Answers what the caches of this node's workers hold.
-fn serve_caches(mesh: &Mesh, workers: Vec<Arc<WorkerShared>>) {
-    let answer = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
-        let rows: Vec<CacheRow> = workers.iter().flat_map(|worker| worker.caches()).collect();
-        let bytes = rmp_serde::to_vec(&rows);
-        let answer = bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()));
-        Box::pin(std::future::ready(answer))
-    };
-    mesh.serve_op(endpoints::OP_CACHES, Arc::new(answer));
-}
 
-/// Gives workers other roles, also when other nodes ask for it.
-fn serve_roles(mesh: &Mesh, workers: &[Arc<WorkerShared>]) {
-    let workers = workers.to_vec();
-    let answer = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
-        let workers = workers.clone();
-        Box::pin(async move {
-            let asked: Result<(u16, Role), _> = rmp_serde::from_slice(&body);
-            let (index, role) = asked.map_err(|error| Fault::new(FaultKind::Invalid, error.to_string()))?;
-            let worker = workers.iter().find(|worker| worker.id().index == index);
-            let worker = worker.ok_or_else(|| Fault::new(FaultKind::NotFound, format!("no worker {index} here")))?;
-            let before = worker.duty();
-            worker.set_duty(role);
-            let bytes = rmp_serde::to_vec(&before);
-            bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
-        })
-    };
-    mesh.serve_op(endpoints::OP_ROLE, Arc::new(answer));
-}
 
-/// Drains single workers, also when other nodes ask for it.
-fn serve_drains(mesh: &Mesh, workers: &[Arc<WorkerShared>]) {
-    let workers = workers.to_vec();
-    let answer = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
-        let workers = workers.clone();
-        Box::pin(async move {
-            let asked: Result<(u16, ()), _> = rmp_serde::from_slice(&body);
-            let (index, ()) = asked.map_err(|error| Fault::new(FaultKind::Invalid, error.to_string()))?;
-            let worker = workers.iter().find(|worker| worker.id().index == index);
-            let worker = worker.ok_or_else(|| Fault::new(FaultKind::NotFound, format!("no worker {index} here")))?;
-            worker.drain();
-            let bytes = rmp_serde::to_vec(&worker.requests());
-            bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
-        })
-    };
-    mesh.serve_op(endpoints::OP_DRAIN, Arc::new(answer));
-}
 
-/// Puts faults into simulated engines, also when other nodes ask for it.
-fn serve_faults(mesh: &Mesh, workers: &[Arc<WorkerShared>]) {
-    let workers = workers.to_vec();
-    let answer = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
-        let invalid = |text: String| Fault::new(FaultKind::Invalid, text);
-        let set = || {
-            let asked: Result<(u16, EngineFault), _> = rmp_serde::from_slice(&body);
-            let (index, fault) = asked.map_err(|error| invalid(error.to_string()))?;
-            let named = fault.to_string();
-            let fault = fault.checked().ok_or_else(|| invalid(format!("{named} is no fault")))?;
-            let worker = workers.iter().find(|worker| worker.id().index == index);
-            let worker = worker.ok_or_else(|| Fault::new(FaultKind::NotFound, format!("no worker {index} here")))?;
-            let real = || invalid(format!("{} has a real engine; only simulated ones fail on command", worker.id()));
-            let before = worker.set_fault(fault).ok_or_else(real)?;
-            let bytes = rmp_serde::to_vec(&before);
-            bytes.map(Bytes::from).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
-        };
-        Box::pin(std::future::ready(set()))
-    };
-    mesh.serve_op(endpoints::OP_FAULT, Arc::new(answer));
-}
 
 /// Answers why requests went where they went, also to other nodes.
 fn serve_receipts(mesh: &Mesh, shard: &Arc<ShardShared>) {

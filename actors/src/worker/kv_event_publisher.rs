@@ -19,8 +19,6 @@ use starling_kv::events::KvEvent;
 use starling_kv::hash::BucketDigests;
 use starling_kv::index::Tier;
 use starling_kv::offload::TierInventory;
-use tokio::sync::mpsc;
-
 use starling_protocol::worker_events::BUCKET_PART_BLOCKS;
 use starling_protocol::worker_events::BucketAsk;
 use starling_protocol::worker_events::BucketPart;
@@ -29,6 +27,9 @@ use starling_protocol::worker_events::INVENTORY_PART_BLOCKS;
 use starling_protocol::worker_events::InventoryPart;
 use starling_protocol::worker_events::Subscribe;
 use starling_protocol::worker_events::WorkerNews;
+use tokio::sync::mpsc;
+
+use crate::engine_handle::command::SubscriberId;
 
 /// Frames that wait for a subscriber; one a step, so some seconds of a busy engine.
 pub(crate) const QUEUE_FRAMES: usize = 1_024;
@@ -44,10 +45,6 @@ const DIGEST_BLOCKS: usize = 65_536;
 
 /// Bytes of the last batches that are kept for subscribers whose stream broke.
 pub(crate) const KEPT_BYTES: usize = 1 << 20;
-
-/// One subscriber of one worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SubscriberId(u64);
 
 #[derive(Debug)]
 struct Subscriber {

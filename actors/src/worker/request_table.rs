@@ -8,13 +8,10 @@ use std::collections::HashMap;
 
 use starling_engine::SequenceDelta;
 use starling_engine::SequenceId;
+use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::FinishReason;
 
-use starling_protocol::generate::GenerateFrame;
-
-/// A request at one worker; chosen by the worker, never used twice.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) struct RequestKey(pub(crate) u64);
+use crate::engine_handle::request::RequestKey;
 
 #[derive(Debug)]
 struct Entry<O> {

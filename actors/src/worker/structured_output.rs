@@ -12,9 +12,9 @@ use starling_protocol::structured_output::Guide;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::WorkerShared;
-use super::handlers::generate::overloaded;
-use super::handlers::generate::refusal;
+use super::context::WorkerShared;
+use super::errors::overloaded;
+use super::errors::refusal;
 
 /// Well below what a client waits for a worker's yes or no.
 const WAIT_MAX: Duration = Duration::from_secs(5);

@@ -7,6 +7,7 @@ use starling_cluster::transport::stream::FaultKind;
 use starling_cluster::transport::stream::Incoming;
 use starling_cluster::transport::stream::StreamError;
 use starling_cluster::transport::stream::StreamHandler;
+use starling_ids::Incarnation;
 use starling_ids::RequestId;
 use starling_protocol::sampling::FinishReason;
 

@@ -15,7 +15,7 @@ use crate::test_harness::prompt;
 use crate::test_harness::spec;
 use crate::test_harness::within;
 use crate::tree::NodeOptions;
-use crate::tree::WorkerRole;
+use crate::worker::config::WorkerRole;
 use starling_protocol::endpoints;
 
 /// What a node says that it plans.

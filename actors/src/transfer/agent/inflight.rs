@@ -1,65 +1,76 @@
 //! One transfer: some blocks of one ticket, from a holder's memory into room that is reserved here.
 //!
-//! Called by [`super::connector`]; calls a session. A [`Flight`] is held by the transfer's task and by every batch of it; the
+//! Called by [`super::consumer_leases`]; calls a session. A [`Flight`] is held by the transfer's task and by every batch of it; the
 //! last of them to let go lands it. So a task that is aborted lands its flight only when no transport writes any more.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use starling_kv::layout::KvLayout;
 use starling_kv_transport::Batch;
 use starling_kv_transport::Checksums;
 use starling_kv_transport::Direction;
+use starling_kv_transport::GrantToken;
 use starling_kv_transport::Page;
 use starling_kv_transport::Refusal;
 use starling_kv_transport::TransferError;
 use starling_metrics::Metric;
+use tokio::sync::watch;
 
-use super::connector::KvFace;
-use super::connector::Leg;
+use crate::engine_handle::blocks::Blocks;
 use crate::transfer::lease::End;
-use crate::transfer::lease::Party;
 use crate::transfer::lease::TakerTicket;
 use crate::transfer::lease::consumer::Piece;
+use super::connector::KvFace;
 use super::layout_conversion::Reorder;
+use super::message::AgentMsg;
+use super::message::ConsumerOp;
+use super::message::TableId;
+use super::message::Way;
 
 /// How long a transfer may take beside what its bytes need at 64 MiB/s.
 const SLACK: Duration = Duration::from_millis(1_500);
 
-/// See the module.
-#[derive(Debug)]
-pub(crate) struct Flight {
+/// The remote side of a lease's transfers.
+#[derive(Debug, Clone)]
+pub(super) struct Leg {
+    pub(super) way: Way,
+    pub(super) grants: Vec<GrantToken>,
+    /// Set to cancel the transfers.
+    pub(super) over: watch::Sender<bool>,
+}
+
+/// Keeps the destination blocks reserved, and reports the result to the agent when dropped.
+pub(super) struct Flight {
     kv: Arc<KvFace>,
-    holder: Party,
+    table: TableId,
     ticket: TakerTicket,
     pieces: Vec<Piece>,
-    result: Mutex<Result<(), End>>,
+    reserved: Option<Arc<Blocks>>,
+    /// Unset if the task was aborted.
+    result: OnceLock<Result<(), End>>,
 }
 
 impl Flight {
-    pub(crate) fn new(kv: &Arc<KvFace>, holder: &Party, ticket: TakerTicket, pieces: Vec<Piece>) -> Arc<Self> {
-        // What nobody says otherwise of was not brought.
-        let result = Mutex::new(Err(End::Broken));
-        Arc::new(Self { kv: kv.clone(), holder: holder.clone(), ticket, pieces, result })
+    pub(super) fn new(kv: &Arc<KvFace>, table: TableId, ticket: TakerTicket, pieces: Vec<Piece>, reserved: Arc<Blocks>) -> Arc<Self> {
+        Arc::new(Self { kv: kv.clone(), table, ticket, pieces, reserved: Some(reserved), result: OnceLock::new() })
     }
 }
 
 impl Drop for Flight {
     fn drop(&mut self) {
-        let result = *self.result.get_mut().unwrap_or_else(PoisonError::into_inner);
-        self.kv.landed(self.ticket, &self.pieces, result);
-        // Dropped on a transport's thread only when its task is gone; the sweep goes on with what waits then.
-        if tokio::runtime::Handle::try_current().is_ok() {
-            self.kv.pump(&self.holder);
-        }
+        // Release first: the agent needs sole ownership of the blocks to settle the lease.
+        drop(self.reserved.take());
+        let result = self.result.take().unwrap_or(Err(End::Broken));
+        let op = ConsumerOp::TransferFinished { pieces: std::mem::take(&mut self.pieces), result };
+        self.kv.agent.cast(AgentMsg::Consumer { table: self.table, ticket: self.ticket, op });
     }
 }
 
 /// Brings the pieces of a flight.
-pub(crate) async fn fly(flight: Arc<Flight>, leg: Leg) {
+pub(super) async fn fly(flight: Arc<Flight>, leg: Leg) {
     let mut outcome = bring(&flight, &leg).await;
     if let (Ok(()), Some(theirs)) = (&outcome, leg.way.order) {
         outcome = reorder(&flight, theirs).await;
@@ -67,11 +78,11 @@ pub(crate) async fn fly(flight: Arc<Flight>, leg: Leg) {
     let result = outcome.map_err(|error| {
         tracing::debug!(ticket = ?flight.ticket, %error, "blocks were not brought");
         if matches!(error, TransferError::PeerGone | TransferError::Unreachable(_) | TransferError::Timeout) {
-            flight.kv.agent.forget(leg.way.session.peer(), leg.way.region);
+            flight.kv.agent.cast(AgentMsg::SessionFailed { host: leg.way.session.peer(), region: leg.way.region });
         }
         reason(&error)
     });
-    *flight.result.lock().unwrap_or_else(PoisonError::into_inner) = result;
+    flight.result.get_or_init(|| result);
 }
 
 async fn bring(flight: &Arc<Flight>, leg: &Leg) -> Result<(), TransferError> {

@@ -1,5 +1,146 @@
-//! TODO: describe this module.
+//! The transfer agent: one actor per node that owns all KV leases and transport sessions.
+//!
+//! [`AgentMsg`] lists its operations. Block data never passes through the mailbox: transports copy it directly
+//! between KV pools.
+//!
+//! If the agent fails, all leases end and requests recompute the missing blocks. Pinned and reserved blocks return
+//! to their engines once the transports have stopped using them.
 
-pub(crate) mod layout_conversion;
-pub(crate) mod inflight;
-pub(crate) mod connector;
+pub(super) mod connector;
+mod consumer_leases;
+mod data_plane;
+mod inflight;
+mod layout_conversion;
+pub(super) mod lease_guards;
+pub(super) mod message;
+mod producer_leases;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use std::time::Instant;
+
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use starling_cluster::supervision::TaskOwner;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::FaultKind;
+
+use connector::AgentShared;
+use connector::KvFace;
+use consumer_leases::ConsumerLeases;
+use data_plane::AgentFace;
+use message::AgentMsg;
+use message::TableId;
+use producer_leases::ProducerLeases;
+
+/// Interval between lease expiry checks.
+const SWEEP: Duration = Duration::from_millis(100);
+
+/// Maximum number of concurrent transfers and connection attempts.
+const TASKS_MAX: usize = 16_384;
+
+pub(crate) struct TransferAgent;
+
+/// Each KV pool with open leases has its own lease tables. Empty tables are removed by the sweep.
+pub(crate) struct AgentState {
+    producers: HashMap<TableId, ProducerLeases>,
+    consumers: HashMap<TableId, ConsumerLeases>,
+    data_plane: AgentFace,
+    tasks: TaskOwner,
+    started: Instant,
+}
+
+impl AgentState {
+    fn producer_table(&mut self, kv: Arc<KvFace>) -> &mut ProducerLeases {
+        let existing = self.producers.iter().find(|(_, table)| Arc::ptr_eq(&table.kv, &kv));
+        let id = existing.map_or_else(TableId::next, |(id, _)| *id);
+        self.producers.entry(id).or_insert_with(|| ProducerLeases::new(id, kv, self.data_plane.fabric.grants().clone()))
+    }
+
+    fn consumer_table(&mut self, kv: Arc<KvFace>) -> &mut ConsumerLeases {
+        let existing = self.consumers.iter().find(|(_, table)| Arc::ptr_eq(&table.kv, &kv));
+        let id = existing.map_or_else(TableId::next, |(id, _)| *id);
+        self.consumers.entry(id).or_insert_with(|| ConsumerLeases::new(id, kv, self.tasks.tasks()))
+    }
+
+    fn sweep(&mut self, now: Duration) {
+        self.producers.retain(|_, table| {
+            table.sweep(now);
+            table.len() > 0
+        });
+        self.consumers.retain(|_, table| {
+            table.sweep(now);
+            table.len() > 0
+        });
+        self.data_plane.fabric.grants().sweep(Instant::now());
+    }
+}
+
+impl Actor for TransferAgent {
+    type Msg = AgentMsg;
+    type State = AgentState;
+    type Arguments = Arc<AgentShared>;
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<AgentMsg>,
+        shared: Arc<AgentShared>,
+    ) -> Result<AgentState, ActorProcessingErr> {
+        let data_plane = AgentFace::start(&shared.mesh, &shared.ways).map_err(|error| format!("no data plane: {error}"))?;
+        // The timer stops with the actor.
+        drop(myself.send_interval(SWEEP, || AgentMsg::Sweep));
+        Ok(AgentState {
+            producers: HashMap::new(),
+            consumers: HashMap::new(),
+            data_plane,
+            tasks: TaskOwner::new(TASKS_MAX, &myself),
+            started: Instant::now(),
+        })
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<AgentMsg>,
+        message: AgentMsg,
+        state: &mut AgentState,
+    ) -> Result<(), ActorProcessingErr> {
+        let now = state.started.elapsed();
+        // If a caller was cancelled, its undelivered reply is dropped, and the guard inside closes the lease.
+        match message {
+            AgentMsg::OpenProducer { kv, request, permit, reply } => {
+                let opened = match state.data_plane.describe(&kv.memory, kv.layout) {
+                    Ok(memory) => state.producer_table(kv).open(now, *request, memory, permit),
+                    Err(error) => Err(Fault::new(FaultKind::Unavailable, format!("no data plane: {error}"))),
+                };
+                reply.send(opened).ok();
+            }
+            AgentMsg::Producer { table, ticket, op } => {
+                if let Some(table) = state.producers.get_mut(&table) {
+                    table.handle(now, ticket, op);
+                }
+            }
+            AgentMsg::OpenConsumer { kv, wanted, reserved, permit, reply } => {
+                reply.send(state.consumer_table(kv).open(now, wanted, reserved, permit)).ok();
+            }
+            AgentMsg::Consumer { table, ticket, op } => {
+                if let Some(table) = state.consumers.get_mut(&table) {
+                    table.handle(now, ticket, op);
+                }
+            }
+            AgentMsg::Connect { peer, reply } => state.data_plane.connect(*peer, reply, &state.tasks.tasks(), myself),
+            AgentMsg::Connected { region, session } => state.data_plane.cache_session(region, session),
+            AgentMsg::SessionFailed { host, region } => state.data_plane.evict_session(host, region),
+            AgentMsg::Sweep if state.data_plane.fabric.has_failed() => return Err("the KV listener exited".into()),
+            AgentMsg::Sweep => state.sweep(now),
+            #[cfg(test)]
+            AgentMsg::CountLeases(reply) => {
+                let producers = state.producers.values().map(ProducerLeases::len).sum();
+                let consumers = state.consumers.values().map(ConsumerLeases::len).sum();
+                reply.send((producers, consumers)).ok();
+            }
+        }
+        Ok(())
+    }
+}

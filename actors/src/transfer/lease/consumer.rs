@@ -9,8 +9,6 @@ use std::collections::BTreeMap;
 use std::collections::HashMap;
 use std::time::Duration;
 
-use starling_ids::AttemptId;
-use starling_ids::RequestId;
 use starling_kv::pool::BlockSlot;
 
 use super::End;
@@ -24,33 +22,29 @@ use super::deficit_round_robin::Fair;
 
 /// What is wanted of whom.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Wanted {
-    /// For which request.
-    pub request: RequestId,
-    /// In which attempt.
-    pub attempt: AttemptId,
+pub(crate) struct Wanted {
     /// Of whom.
-    pub holder: Party,
+    pub(crate) holder: Party,
     /// The first block of the chain that is not here.
-    pub first: u32,
+    pub(crate) first: u32,
     /// Room for that block and those after it, in order.
-    pub room: Vec<BlockSlot>,
+    pub(crate) room: Vec<BlockSlot>,
     /// Bytes of one block.
-    pub block_bytes: u64,
+    pub(crate) block_bytes: u64,
 }
 
 /// One block to pull.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Piece {
+pub(crate) struct Piece {
     /// What was granted.
-    pub granted: Granted,
+    pub(crate) granted: Granted,
     /// Where it goes.
-    pub to: BlockSlot,
+    pub(crate) to: BlockSlot,
 }
 
 /// What is to be done.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TakerEffect {
+pub(crate) enum TakerEffect {
     /// Tell the holder that the ticket is still wanted.
     Renew {
         /// Which.
@@ -107,7 +101,7 @@ struct Peer {
 
 /// The tickets of one life of one worker.
 #[derive(Debug)]
-pub struct Taker {
+pub(crate) struct Taker {
     limits: Limits,
     next: u64,
     tickets: BTreeMap<TakerTicket, Taking>,
@@ -117,12 +111,12 @@ pub struct Taker {
 impl Taker {
     /// No tickets.
     #[must_use]
-    pub fn new(limits: Limits) -> Self {
+    pub(crate) fn new(limits: Limits) -> Self {
         Self { limits, next: 0, tickets: BTreeMap::new(), peers: HashMap::new() }
     }
 
     /// Opens a ticket. The room is the ticket's until it settles.
-    pub fn want(&mut self, now: Duration, wanted: Wanted) -> TakerTicket {
+    pub(crate) fn want(&mut self, now: Duration, wanted: Wanted) -> TakerTicket {
         self.next += 1;
         let ticket = TakerTicket(self.next);
         let places = vec![Place::Empty; wanted.room.len()];
@@ -135,7 +129,7 @@ impl Taker {
     ///
     /// # Errors
     /// [`NotOpen`] when the ticket has ended meanwhile.
-    pub fn accepted(&mut self, now: Duration, ticket: TakerTicket, theirs: HolderTicket) -> Result<(), NotOpen> {
+    pub(crate) fn accepted(&mut self, now: Duration, ticket: TakerTicket, theirs: HolderTicket) -> Result<(), NotOpen> {
         let until = now + self.limits.lease;
         let taking = self.open(ticket)?;
         (taking.theirs, taking.until) = (Some(theirs), until);
@@ -146,7 +140,7 @@ impl Taker {
     ///
     /// # Errors
     /// [`NotOpen`] when the ticket has ended, also by its lease just now: the next tick says so.
-    pub fn heard(&mut self, now: Duration, ticket: TakerTicket) -> Result<(), NotOpen> {
+    pub(crate) fn heard(&mut self, now: Duration, ticket: TakerTicket) -> Result<(), NotOpen> {
         let lease = self.limits.lease;
         let taking = self.open(ticket)?;
         if taking.until <= now {
@@ -160,10 +154,11 @@ impl Taker {
     ///
     /// # Errors
     /// As [`Taker::heard`].
-    pub fn granted(
+    pub(crate) fn granted(
         &mut self,
         now: Duration,
-        (ticket, theirs): (TakerTicket, HolderTicket),
+        ticket: TakerTicket,
+        theirs: HolderTicket,
         blocks: &[Granted],
     ) -> Result<(), NotOpen> {
         self.heard(now, ticket)?;
@@ -184,7 +179,7 @@ impl Taker {
     }
 
     /// The next transfer from a holder: pieces of one ticket. `None` when nothing waits, or as many as may are under way.
-    pub fn next(&mut self, holder: &Party) -> Option<(TakerTicket, HolderTicket, Vec<Piece>)> {
+    pub(crate) fn next(&mut self, holder: &Party) -> Option<(TakerTicket, HolderTicket, Vec<Piece>)> {
         let peer = self.peers.get_mut(holder).filter(|peer| peer.flights < self.limits.flights_per_peer)?;
         loop {
             let (ticket, pieces) = peer.fair.turn()?;
@@ -200,11 +195,12 @@ impl Taker {
     }
 
     /// A transfer is back, whatever became of it: nothing writes to its room any more. `Err` says why its bytes are void.
-    pub fn landed(
+    pub(crate) fn landed(
         &mut self,
         now: Duration,
         ticket: TakerTicket,
-        (pieces, result): (&[Piece], Result<(), End>),
+        pieces: &[Piece],
+        result: Result<(), End>,
     ) -> Vec<TakerEffect> {
         let Some(taking) = self.tickets.get_mut(&ticket) else { return Vec::new() };
         taking.flying = taking.flying.saturating_sub(1);
@@ -227,14 +223,14 @@ impl Taker {
 
     /// Blocks that have come, from the first wanted one on without a gap, and whether that is all there is room for.
     #[must_use]
-    pub fn progress(&self, ticket: TakerTicket) -> Option<(usize, bool)> {
+    pub(crate) fn progress(&self, ticket: TakerTicket) -> Option<(usize, bool)> {
         let taking = self.tickets.get(&ticket)?;
         let come = taking.places.iter().take_while(|place| **place == Place::Verified).count();
         Some((come, come == taking.places.len()))
     }
 
     /// Ends a ticket. It settles at once, or when the last transfer is back.
-    pub fn end(&mut self, ticket: TakerTicket, end: End) -> Vec<TakerEffect> {
+    pub(crate) fn end(&mut self, ticket: TakerTicket, end: End) -> Vec<TakerEffect> {
         let Ok(taking) = self.open(ticket) else { return Vec::new() };
         taking.over = Some(end);
         let holder = taking.wanted.holder.clone();
@@ -246,15 +242,8 @@ impl Taker {
         effects
     }
 
-    /// A life of a worker is over: nothing more comes from there.
-    pub fn gone(&mut self, holder: &Party) -> Vec<TakerEffect> {
-        let theirs = self.tickets.iter().filter(|(_, taking)| taking.wanted.holder == *holder).map(|(id, _)| *id);
-        let theirs: Vec<TakerTicket> = theirs.collect();
-        theirs.into_iter().flat_map(|ticket| self.end(ticket, End::PeerGone)).collect()
-    }
-
     /// Time passes: leases run out, others are renewed in time.
-    pub fn tick(&mut self, now: Duration) -> Vec<TakerEffect> {
+    pub(crate) fn tick(&mut self, now: Duration) -> Vec<TakerEffect> {
         let mut effects = Vec::new();
         let open = self.tickets.iter().filter(|(_, taking)| taking.over.is_none()).map(|(id, _)| *id);
         let open: Vec<TakerTicket> = open.collect();
@@ -270,21 +259,15 @@ impl Taker {
         effects
     }
 
-    /// Holders of which something waits for its turn.
-    #[must_use]
-    pub fn waiting(&self) -> Vec<Party> {
-        self.peers.iter().filter(|(_, peer)| !peer.fair.is_empty()).map(|(holder, _)| holder.clone()).collect()
-    }
-
     /// Tickets that have not settled.
     #[must_use]
-    pub fn open_tickets(&self) -> usize {
+    pub(crate) fn open_tickets(&self) -> usize {
         self.tickets.len()
     }
 
     /// Room held now, blocks.
-    #[must_use]
-    pub fn room(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn room(&self) -> usize {
         self.tickets.values().map(|taking| taking.wanted.room.len()).sum()
     }
 

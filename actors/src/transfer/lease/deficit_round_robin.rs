@@ -16,7 +16,7 @@ struct Queue<T> {
 
 /// Pieces of requests `K`, each with a size in bytes.
 #[derive(Debug)]
-pub struct Fair<K, T> {
+pub(crate) struct Fair<K, T> {
     quantum: u64,
     turns: VecDeque<K>,
     queues: HashMap<K, Queue<T>>,
@@ -25,12 +25,12 @@ pub struct Fair<K, T> {
 impl<K: Copy + Eq + Hash, T> Fair<K, T> {
     /// Nothing queued; `quantum` bytes a turn, at least 1.
     #[must_use]
-    pub fn new(quantum: u64) -> Self {
+    pub(crate) fn new(quantum: u64) -> Self {
         Self { quantum: quantum.max(1), turns: VecDeque::new(), queues: HashMap::new() }
     }
 
     /// Queues a piece behind the others of its request.
-    pub fn push(&mut self, key: K, piece: T, bytes: u64) {
+    pub(crate) fn push(&mut self, key: K, piece: T, bytes: u64) {
         let queue = self.queues.entry(key).or_insert_with(|| {
             self.turns.push_back(key);
             Queue { deficit: 0, pieces: VecDeque::new() }
@@ -39,7 +39,7 @@ impl<K: Copy + Eq + Hash, T> Fair<K, T> {
     }
 
     /// The pieces of one turn: of one request, at most a quantum and what it saved. `None` when nothing is queued.
-    pub fn turn(&mut self) -> Option<(K, Vec<T>)> {
+    pub(crate) fn turn(&mut self) -> Option<(K, Vec<T>)> {
         loop {
             let key = self.turns.pop_front()?;
             let Some(queue) = self.queues.get_mut(&key) else { continue };
@@ -65,7 +65,7 @@ impl<K: Copy + Eq + Hash, T> Fair<K, T> {
     }
 
     /// Forgets a request.
-    pub fn remove(&mut self, key: K) {
+    pub(crate) fn remove(&mut self, key: K) {
         if self.queues.remove(&key).is_some() {
             self.turns.retain(|other| *other != key);
         }
@@ -73,7 +73,7 @@ impl<K: Copy + Eq + Hash, T> Fair<K, T> {
 
     /// Whether nothing is queued.
     #[must_use]
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.queues.is_empty()
     }
 }

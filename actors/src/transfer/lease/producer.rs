@@ -25,36 +25,36 @@ use super::TakerTicket;
 
 /// What a taker asks for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Asked {
+pub(crate) struct Asked {
     /// Who asks.
-    pub taker: Party,
+    pub(crate) taker: Party,
     /// Its name for the ticket.
-    pub ticket: TakerTicket,
+    pub(crate) ticket: TakerTicket,
     /// Who is asked, in the life that is meant.
-    pub holder: Party,
+    pub(crate) holder: Party,
     /// For which request.
-    pub request: RequestId,
+    pub(crate) request: RequestId,
     /// In which attempt of it; a later one takes the place of an earlier one.
-    pub attempt: AttemptId,
+    pub(crate) attempt: AttemptId,
     /// Digest of the taker's KV layout.
-    pub layout: u64,
+    pub(crate) layout: u64,
     /// Bytes of one block of the taker.
-    pub block_bytes: u64,
+    pub(crate) block_bytes: u64,
     /// For which answer of it; each has a ticket of its own.
     #[serde(default)]
-    pub choice: u32,
+    pub(crate) choice: u32,
     /// The taker's KV layout, as far as its engine says.
     #[serde(default)]
-    pub shape: Option<KvLayout>,
+    pub(crate) shape: Option<KvLayout>,
     /// What the taker's numbers depend on ([`starling_engine::LoadedModel::numbers`]), from one that can put blocks of the same
     /// numbers into its own order; else 0.
     #[serde(default)]
-    pub numbers: u64,
+    pub(crate) numbers: u64,
 }
 
 /// Why a ticket is not granted; the taker computes by itself.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// Another worker, or another life of it, was meant.
     #[error("this is {}/{:?}, not {}/{:?}", .ours.worker, .ours.incarnation, .meant.worker, .meant.incarnation)]
     Stale {
@@ -104,20 +104,9 @@ fn difference(ours: Option<&KvLayout>, theirs: Option<&KvLayout>) -> String {
 }
 
 impl Refusal {
-    /// One word, for metrics.
-    #[must_use]
-    pub const fn label(&self) -> &'static str {
-        match self {
-            Self::Stale { .. } => "stale",
-            Self::Layout { .. } => "layout",
-            Self::OldAttempt { .. } => "old_attempt",
-            Self::Busy { .. } => "busy",
-        }
-    }
-
     /// The counter that a refusal raises besides that of transfers.
     #[must_use]
-    pub const fn counts(&self) -> Option<Metric> {
+    pub(crate) const fn counts(&self) -> Option<Metric> {
         match self {
             Self::Stale { .. } => Some(Metric::StaleRefused),
             _ => None,
@@ -127,7 +116,7 @@ impl Refusal {
 
 /// What a taker says of an open ticket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Word {
+pub(crate) enum Word {
     /// It is still there and still wants the blocks.
     Renew,
     /// It has all it wanted.
@@ -140,7 +129,7 @@ pub enum Word {
 
 /// What is to be done.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum HolderEffect {
+pub(crate) enum HolderEffect {
     /// Give these pins back.
     Release {
         /// Whose they were.
@@ -168,9 +157,10 @@ struct Held {
 
 /// The tickets of one life of one worker.
 #[derive(Debug)]
-pub struct Holder {
+pub(crate) struct Holder {
     me: Party,
-    layout: (u64, u64),
+    layout: u64,
+    block_bytes: u64,
     shape: Option<KvLayout>,
     numbers: u64,
     limits: Limits,
@@ -179,21 +169,21 @@ pub struct Holder {
 }
 
 impl Holder {
-    /// No tickets. `layout` is the digest of its KV layout and the bytes of one block.
+    /// No tickets. `layout` is the digest of its KV layout.
     #[must_use]
-    pub fn new(me: Party, layout: (u64, u64), limits: Limits) -> Self {
-        Self { me, layout, shape: None, numbers: 0, limits, next: 0, tickets: BTreeMap::new() }
+    pub(crate) fn new(me: Party, layout: u64, block_bytes: u64, limits: Limits) -> Self {
+        Self { me, layout, block_bytes, shape: None, numbers: 0, limits, next: 0, tickets: BTreeMap::new() }
     }
 
     /// The same, knowing how its blocks are laid out, to say what differs, and what their numbers depend on.
     #[must_use]
-    pub fn shaped(self, shape: Option<KvLayout>, numbers: u64) -> Self {
+    pub(crate) fn shaped(self, shape: Option<KvLayout>, numbers: u64) -> Self {
         Self { shape, numbers, ..self }
     }
 
     /// Whether the taker has but to put the numbers of these blocks into another order.
     fn reorders(&self, asked: &Asked) -> bool {
-        let same_numbers = self.numbers != 0 && self.numbers == asked.numbers && self.layout.1 == asked.block_bytes;
+        let same_numbers = self.numbers != 0 && self.numbers == asked.numbers && self.block_bytes == asked.block_bytes;
         let shapes = self.shape.as_ref().zip(asked.shape.as_ref());
         same_numbers && shapes.is_some_and(|(ours, theirs)| theirs.differs_in_order_alone(ours))
     }
@@ -202,11 +192,12 @@ impl Holder {
     ///
     /// # Errors
     /// Every [`Refusal`]; nothing changed then.
-    pub fn open(&mut self, now: Duration, asked: Asked) -> Result<(HolderTicket, Vec<HolderEffect>), Refusal> {
+    pub(crate) fn open(&mut self, now: Duration, asked: Asked) -> Result<(HolderTicket, Vec<HolderEffect>), Refusal> {
         if asked.holder != self.me {
             return Err(Refusal::Stale { ours: self.me.clone(), meant: asked.holder });
         }
-        let ((ours, our_bytes), theirs, their_bytes) = (self.layout, asked.layout, asked.block_bytes);
+        let Self { layout: ours, block_bytes: our_bytes, .. } = *self;
+        let Asked { layout: theirs, block_bytes: their_bytes, .. } = asked;
         if (ours, our_bytes) != (theirs, their_bytes) && !self.reorders(&asked) {
             let why = difference(self.shape.as_ref(), asked.shape.as_ref());
             return Err(Refusal::Layout { ours, our_bytes, theirs, their_bytes, why });
@@ -230,7 +221,7 @@ impl Holder {
     }
 
     /// The engine has pinned blocks for a ticket.
-    pub fn pinned(&mut self, ticket: HolderTicket, slots: &[BlockSlot]) -> Vec<HolderEffect> {
+    pub(crate) fn pinned(&mut self, ticket: HolderTicket, slots: &[BlockSlot]) -> Vec<HolderEffect> {
         match self.tickets.get_mut(&ticket) {
             Some(held) => {
                 held.pins.extend_from_slice(slots);
@@ -244,10 +235,11 @@ impl Holder {
     ///
     /// # Errors
     /// [`NotOpen`] when there is no such ticket of that attempt; nothing changed then.
-    pub fn said(
+    pub(crate) fn said(
         &mut self,
         now: Duration,
-        (ticket, attempt): (HolderTicket, AttemptId),
+        ticket: HolderTicket,
+        attempt: AttemptId,
         word: Word,
     ) -> Result<Vec<HolderEffect>, NotOpen> {
         let lease = self.limits.lease;
@@ -266,7 +258,7 @@ impl Holder {
     }
 
     /// The stream of a ticket broke, or its work here ended without a result.
-    pub fn end(&mut self, ticket: HolderTicket, end: End) -> Vec<HolderEffect> {
+    pub(crate) fn end(&mut self, ticket: HolderTicket, end: End) -> Vec<HolderEffect> {
         let Some(held) = self.tickets.remove(&ticket) else { return Vec::new() };
         let mut effects = vec![HolderEffect::Ended { ticket, taker: held.asked.ticket, end }];
         if !held.pins.is_empty() {
@@ -275,15 +267,8 @@ impl Holder {
         effects
     }
 
-    /// A life of a worker is over, with all its tickets.
-    pub fn gone(&mut self, taker: &Party) -> Vec<HolderEffect> {
-        let theirs = self.tickets.iter().filter(|(_, held)| held.asked.taker == *taker).map(|(id, _)| *id);
-        let theirs: Vec<HolderTicket> = theirs.collect();
-        theirs.into_iter().flat_map(|ticket| self.end(ticket, End::PeerGone)).collect()
-    }
-
     /// Time passes: leases run out.
-    pub fn tick(&mut self, now: Duration) -> Vec<HolderEffect> {
+    pub(crate) fn tick(&mut self, now: Duration) -> Vec<HolderEffect> {
         let over = self.tickets.iter().filter(|(_, held)| held.until <= now).map(|(id, _)| *id);
         let over: Vec<HolderTicket> = over.collect();
         over.into_iter().flat_map(|ticket| self.end(ticket, End::Expired)).collect()
@@ -291,13 +276,13 @@ impl Holder {
 
     /// Tickets open now.
     #[must_use]
-    pub fn open_tickets(&self) -> usize {
+    pub(crate) fn open_tickets(&self) -> usize {
         self.tickets.len()
     }
 
     /// Pins held now.
-    #[must_use]
-    pub fn pins(&self) -> usize {
+    #[cfg(test)]
+    pub(crate) fn pins(&self) -> usize {
         self.tickets.values().map(|held| held.pins.len()).sum()
     }
 }

@@ -17,37 +17,35 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio::time::interval;
 
-use super::GrantGuard;
+use crate::engine_handle::blocks::Blocks;
+use crate::engine_handle::command::Command;
+use crate::engine_handle::migration::Leaving;
+use crate::engine_handle::migration::LentLive;
+use crate::transfer::lease::End;
+use crate::transfer::lease::Limits;
+use crate::transfer::lease::producer::Word;
+use crate::transfer::wire::Told;
 use super::Held;
 use super::STUCK;
 use super::Work;
 use super::grant;
 use super::hear;
 use super::say;
-use crate::transfer::lease::End;
-use crate::transfer::lease::Limits;
-use crate::transfer::lease::producer::Word;
-use crate::transfer::wire::Told;
-use crate::worker::Blocks;
-use crate::worker::Command;
-use crate::worker::Leaving;
-use crate::worker::LentLive;
 
 /// Serves a ticket for the live request that is this attempt here, or without one computes the prompt for the taker.
 pub(super) async fn serve(held: &Held, attempt: Option<AttemptId>, tx: &StreamTx, rx: &mut StreamRx) -> End {
-    let mut grants = GrantGuard::new(held);
     let mut work = match attempt.is_none().then(|| Work::begin(held)).transpose() {
         Ok(work) => work,
         Err(_) => return End::Broken,
     };
-    let live = attempt.and_then(|attempt| held.port.lives.find((held.ask.asked.request, attempt)));
+    let live = attempt.and_then(|attempt| held.kv.port.lives.find(held.ask.asked.request, attempt));
     let Some(key) = work.as_ref().map(|work| work.cancel.key).or(live) else { return End::Aborted };
     let (mut count, room) = (held.ask.first as usize, held.ask.blocks as usize);
     let (sender, mut lent) = mpsc::channel(room.saturating_sub(count) + 2);
     let cut = Arc::new(AtomicBool::new(false));
     let asked = attempt.map(|_| cut.clone());
     let leaving = Leaving { key, choice: held.ask.asked.choice, count, room, cut: asked, lent: sender, begun: false };
-    if held.port.commands.try_send(Command::Leave(Box::new(leaving))).is_err() {
+    if held.kv.port.commands.try_send(Command::Leave(Box::new(leaving))).is_err() {
         return End::Broken;
     }
     let mut alive = interval(Limits::default().lease / 4);
@@ -57,12 +55,12 @@ pub(super) async fn serve(held: &Held, attempt: Option<AttemptId>, tx: &StreamTx
         let told = tokio::select! {
             biased;
             said = rx.recv() => match said {
-                Some(Ok(bytes)) => match hear(held, &bytes, &grants) {
+                Some(Ok(bytes)) => match hear(held, &bytes).await {
                     Ok(Word::Cut) => {
                         heard.get_or_insert_with(Instant::now);
                         cut.store(true, Ordering::Release);
                         // A full channel wakes the thread as well.
-                        held.port.commands.try_send(Command::Wake).ok();
+                        held.kv.port.commands.try_send(Command::Wake).ok();
                         continue;
                     }
                     Ok(_) => continue,
@@ -80,7 +78,7 @@ pub(super) async fn serve(held: &Held, attempt: Option<AttemptId>, tx: &StreamTx
                     Some(Told::Sealed) => attempt.is_none(),
                     last => last.is_some(),
                 };
-                match tell(held, &mut count, pins, &mut grants).await {
+                match tell(held, &mut count, pins).await {
                     Some(told) => told.into_iter().chain(last).collect(),
                     // Its tokens go over in any case: what is not granted is computed there.
                     None if gone => last.into_iter().collect(),
@@ -88,7 +86,7 @@ pub(super) async fn serve(held: &Held, attempt: Option<AttemptId>, tx: &StreamTx
                 }
             }
             _ = alive.tick() => {
-                if held.port.watchdog.silence() >= STUCK {
+                if held.kv.port.watchdog.silence() >= STUCK {
                     continue;
                 }
                 vec![Told::Alive]
@@ -102,7 +100,7 @@ pub(super) async fn serve(held: &Held, attempt: Option<AttemptId>, tx: &StreamTx
 
 /// The next blocks of what leaves and what is said after them. `None` when it has ended and its taker has no use of the rest.
 fn part(held: &Held, next: Option<LentLive>, live: bool, heard: Option<Instant>) -> Option<(Blocks, Option<Told>)> {
-    let none = || Blocks::new(Vec::new(), &held.kv.returns);
+    let none = || Blocks::new(Vec::new(), &held.kv.port.returns);
     match next {
         Some(LentLive::Full { pins, first }) => Some((pins, (first && live).then_some(Told::Sealed))),
         Some(LentLive::Last { pins, tokens, computed, left }) => {
@@ -127,13 +125,11 @@ fn signed_us(to: Instant, from: Instant) -> i64 {
 }
 
 /// Pins blocks for the ticket and grants them.
-async fn tell(held: &Held, count: &mut usize, pins: Blocks, grants: &mut GrantGuard) -> Option<Vec<Told>> {
+async fn tell(held: &Held, count: &mut usize, pins: Blocks) -> Option<Vec<Told>> {
     if pins.slots().is_empty() {
         return Some(Vec::new());
     }
-    let slots = pins.slots().to_vec();
-    held.kv.pinned(held.ticket.1, pins);
     let first = *count;
-    *count += slots.len();
-    grant(held, first, slots, grants).await.map(|told| vec![told])
+    *count += pins.slots().len();
+    grant(held, first, pins).await.map(|told| vec![told])
 }

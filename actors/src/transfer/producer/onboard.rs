@@ -4,7 +4,7 @@
 //! happens beside it, on a blocking thread: the tiers' threads read and verify, and what came is compared with what was asked for,
 //! written to its room and summed for the grant. The room goes back with the ticket: the taker has the blocks then, and the tiers
 //! still have them. Never: grants a block that is not the one that was asked for; waits longer than [`LIMIT`].
-//! Bounds: [`RAISES`] chains at a time for one worker; room as the engine gives it to guests; [`FILLED_MAX`] parts on their way.
+//! Bounds: [`KvFace::raises`] chains at a time for one worker; room as the engine gives it to guests; [`FILLED_MAX`] parts on their way.
 //! Whatever goes wrong, the rest does not come, and the taker computes it.
 
 use std::sync::Arc;
@@ -19,22 +19,16 @@ use starling_kv::offload::Reading;
 use starling_kv::offload::TierBlock;
 use starling_kv_transport::page_sum;
 use starling_metrics::Metric;
-use tokio::sync::Semaphore;
 use tokio::sync::SemaphorePermit;
 use tokio::sync::mpsc;
-use tokio::sync::oneshot;
 
+use crate::engine_handle::blocks::Blocks;
+use crate::engine_handle::command::Room;
+use crate::engine_handle::handle::Port;
 use crate::transfer::agent::connector::KvFace;
-use super::Held;
 use crate::transfer::lease::Granted;
-use crate::worker::Blocks;
-use crate::worker::Command;
-use crate::worker::Port;
-use crate::worker::Room;
-use crate::worker::RoomAsk;
+use super::Held;
 
-/// Chains that are read at one time for takers of one worker's blocks.
-const RAISES: usize = 8;
 /// Longest that one chain is read. A taker that computes sooner ends its ticket before.
 const LIMIT: Duration = Duration::from_secs(3);
 /// Parts that wait to be granted.
@@ -65,7 +59,7 @@ pub(super) fn raise(held: &Held, hashes: &[BlockHash], from: usize) -> mpsc::Rec
         memory: held.kv.memory.clone(),
     };
     // Refused when the worker died just now: then nothing comes.
-    held.port.tasks.spawn(run(held.port.clone(), held.kv.clone(), chain, sender));
+    held.kv.port.tasks.spawn(run(held.kv.clone(), chain, sender));
     filled
 }
 
@@ -94,11 +88,11 @@ impl Chain {
     }
 }
 
-async fn run(port: Arc<Port>, kv: Arc<KvFace>, chain: Chain, sender: mpsc::Sender<Filled>) {
+async fn run(kv: Arc<KvFace>, chain: Chain, sender: mpsc::Sender<Filled>) {
     let fetching = async {
         let permit = kv.raises.try_acquire().ok()?;
         let reading = kv.lower.as_ref()?.read(chain.hashes.get(chain.from..)?, LIMIT)?;
-        let room = room(&port, reading.blocks()).await?;
+        let room = room(&kv.port, reading.blocks()).await?;
         Some((permit, reading, room))
     };
     let begun: Option<(SemaphorePermit<'_>, Reading, Blocks)> = tokio::select! {
@@ -116,10 +110,7 @@ async fn run(port: Arc<Port>, kv: Arc<KvFace>, chain: Chain, sender: mpsc::Sende
 /// Room for so many blocks, or for a part of them when others have the rest.
 async fn room(port: &Port, blocks: usize) -> Option<Blocks> {
     for halved in 0..ROOM_TRIES {
-        let (reply, answer) = oneshot::channel();
-        let ask = RoomAsk { hashes: Vec::new(), tokens: Arc::default(), extra: (blocks >> halved).max(1), reply };
-        port.commands.try_send(Command::Room(Box::new(ask))).ok()?;
-        if let Some(Room { room, .. }) = answer.await.ok()? {
+        if let Some(Room { room, .. }) = port.reserve_blocks(Vec::new(), Arc::default(), (blocks >> halved).max(1)).await.ok()? {
             return Some(room);
         }
     }
@@ -153,11 +144,6 @@ fn fill(chain: &Chain, mut reading: Reading, mut room: Blocks, sender: &mpsc::Se
         metrics::counter!(Metric::TransferRaised.name(), "outcome" => "lost").increment((wanted - came) as u64);
         tracing::debug!(came, wanted, "blocks of a lower tier did not come for another worker");
     }
-}
-
-/// So many chains at a time.
-pub(super) fn permits() -> Semaphore {
-    Semaphore::new(RAISES)
 }
 
 const fn name(tier: Tier) -> &'static str {

@@ -11,28 +11,26 @@ use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 use tokio::time::interval;
 
-use super::GrantGuard;
+use crate::engine_handle::command::Command;
+use crate::engine_handle::command::Lent;
+use crate::engine_handle::command::Watch;
+use crate::transfer::lease::End;
+use crate::transfer::lease::Limits;
+use crate::transfer::wire::Told;
 use super::Held;
 use super::STUCK;
 use super::Work;
 use super::grant;
 use super::hear;
 use super::issue;
-use super::say;
-use crate::transfer::lease::End;
-use crate::transfer::lease::Limits;
 use super::onboard::Filled;
 use super::onboard::raise;
-use crate::transfer::wire::Told;
-use crate::worker::Command;
-use crate::worker::Lent;
-use crate::worker::Watch;
+use super::say;
 
 /// A chain that is given away.
 struct Giving<'a> {
     held: &'a Held,
     hashes: Vec<BlockHash>,
-    grants: GrantGuard,
     from: Origin,
     /// Blocks given so far, from the first one on.
     count: usize,
@@ -60,8 +58,8 @@ impl<'a> Giving<'a> {
         let (sender, lent) = mpsc::channel(hashes.len() + 2);
         let key = work.map(|work| work.cancel.key);
         let watch = Watch { hashes: hashes.clone(), tokens: held.tokens.clone(), work: key, lent: sender, count: 0 };
-        held.port.commands.try_send(Command::Lend(Box::new(watch))).ok()?;
-        Some(Self { held, hashes, grants: GrantGuard::new(held), from: Origin::Device(lent), count: 0 })
+        held.kv.port.commands.try_send(Command::Lend(Box::new(watch))).ok()?;
+        Some(Self { held, hashes, from: Origin::Device(lent), count: 0 })
     }
 
     /// The next part; never once all is given.
@@ -80,11 +78,9 @@ impl<'a> Giving<'a> {
             Part::Device(next) => {
                 let Lent { pins, sealed } = next?;
                 if !pins.slots().is_empty() {
-                    let slots = pins.slots().to_vec();
-                    self.held.kv.pinned(self.held.ticket.1, pins);
                     let first = self.count;
-                    self.count += slots.len();
-                    told.push(grant(self.held, first, slots, &mut self.grants).await?);
+                    self.count += pins.slots().len();
+                    told.push(grant(self.held, first, pins).await?);
                 }
                 if sealed && !self.descend() {
                     self.from = Origin::Nowhere;
@@ -92,8 +88,7 @@ impl<'a> Giving<'a> {
                 }
             }
             Part::Lower(Some(Filled { pins, granted })) => {
-                self.held.kv.pinned(self.held.ticket.1, pins);
-                told.push(issue(self.held, granted, &mut self.grants)?);
+                told.push(issue(self.held, pins, granted).await?);
             }
             Part::Lower(None) => {
                 self.from = Origin::Nowhere;
@@ -128,7 +123,7 @@ pub(super) async fn serve(held: &Held, tx: &StreamTx, rx: &mut StreamRx) -> End 
         let told = tokio::select! {
             biased;
             said = rx.recv() => match said {
-                Some(Ok(bytes)) => match hear(held, &bytes, &giving.grants) {
+                Some(Ok(bytes)) => match hear(held, &bytes).await {
                     Err(end) => return end,
                     Ok(_) => continue,
                 },
@@ -143,7 +138,7 @@ pub(super) async fn serve(held: &Held, tx: &StreamTx, rx: &mut StreamRx) -> End 
                 None => return End::Broken,
             },
             _ = alive.tick() => {
-                if held.port.watchdog.silence() >= STUCK {
+                if held.kv.port.watchdog.silence() >= STUCK {
                     continue;
                 }
                 vec![Told::Alive]

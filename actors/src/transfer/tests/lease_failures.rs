@@ -1,5 +1,8 @@
 //! Rows of the fault list at the door of a real worker: tickets opened by hand, takers that leave, holders that die.
 
+use futures::FutureExt;
+use crate::transfer::lease::consumer::Wanted;
+use crate::transfer::agent::message::ProducerOp;
 use std::time::Duration;
 use std::time::Instant;
 
@@ -61,8 +64,7 @@ impl<'a> Hand<'a> {
     async fn new(rig: &'a Rig, salt: &str) -> Self {
         let spec = long(3, 700, salt);
         answer(rig, spec.clone()).await;
-        let port = rig.node.workers()[0].seat.now().expect("it lives");
-        let face = port.kv.get().cloned().expect("its memory can be reached");
+        let face = rig.node.workers()[0].kv.now().expect("its memory can be reached");
         Self { rig, face, request: RequestId(rand::random()), spec }
     }
 
@@ -227,6 +229,54 @@ async fn xfr_09_memory_of_another_layout_is_refused_with_the_reason_and_the_work
     assert_eq!(granted(&mut stream).await.1.len(), 8);
     say(&stream, opened.ticket, 2, Word::Abort);
     while told(&mut stream).await.is_some() {}
+    empty(&rig).await;
+    rig.end().await;
+}
+
+/// Reserves four blocks and opens a consumer lease on them.
+async fn open_consumer(kv: &std::sync::Arc<KvFace>) -> impl Future<Output = impl Sized> {
+    let reserved = kv.port.reserve_blocks(Vec::new(), Default::default(), 4).await.unwrap().unwrap().room;
+    let room = reserved.slots().to_vec();
+    let wanted = Wanted { holder: kv.party.clone(), first: 0, room, block_bytes: kv.memory.block_bytes };
+    kv.want(wanted, reserved).map(Result::unwrap)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn cancelled_open_closes_the_lease_without_waiting_for_expiry() {
+    let rig = Rig::with_model("lease-cancel", simulated(), 1).await;
+    let peer = Hand::new(&rig, "cancel").await;
+    for attempt in 1..50 {
+        drop(peer.face.open(peer.asked(attempt)).now_or_never());
+        drop(open_consumer(&peer.face).await.now_or_never());
+        // After one round trip the opens have been handled and the closes are queued.
+        tickets(&rig);
+        assert_eq!(tickets(&rig), (0, 0));
+    }
+    empty(&rig).await;
+    rig.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn agent_restart_releases_blocks_and_ignores_stale_guards() {
+    let rig = Rig::with_model("lease-restart", simulated(), 1).await;
+    let peer = Hand::new(&rig, "restart").await;
+    let kv = &peer.face;
+    let stale_producer = kv.open(peer.asked(1)).await.unwrap();
+    let pins = kv.port.reserve_blocks(Vec::new(), Default::default(), 4).await.unwrap().unwrap().room;
+    stale_producer.call(|reply| ProducerOp::Grant { pins, reply }).await.unwrap();
+    let stale_consumer = open_consumer(kv).await.await;
+    eventually("the blocks are pinned", || kv.port.load.borrow().load.blocks_pinned == 8).await;
+
+    assert!(rig.mesh.book().inject_panic("workers/transfer").await);
+    eventually("the agent restarts", || rig.restarts("workers/transfer") == 1 && kv.agent.handle().is_running()).await;
+    empty(&rig).await;
+
+    let producer = kv.open(peer.asked(1)).await.unwrap();
+    let consumer = open_consumer(kv).await.await;
+    assert_eq!(producer.ticket, stale_producer.ticket);
+    drop((stale_producer, stale_consumer));
+    assert_eq!(tickets(&rig), (1, 1));
+    drop((producer, consumer));
     empty(&rig).await;
     rig.end().await;
 }

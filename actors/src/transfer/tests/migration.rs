@@ -47,7 +47,7 @@ async fn undisturbed(rig: &Rig, count: u32) -> Vec<Vec<TokenId>> {
     join_all((0..count).map(async |kind| text(&rig.complete(request(kind, "whole")).await.expect("an answer")))).await
 }
 
-fn load(worker: &crate::worker::WorkerShared) -> EngineLoad {
+fn load(worker: &crate::worker::context::WorkerShared) -> EngineLoad {
     worker.seat.now().map(|port| port.load.borrow().load).unwrap_or_default()
 }
 

@@ -1,5 +1,6 @@
 mod lease_failures;
 
+use super::agent::message::AgentMsg;
 use starling_engine::LoadedModel;
 use starling_engine::ModelOptions;
 use starling_engine::simulated::SimulatedModel;
@@ -81,9 +82,10 @@ async fn roles(rig: &Rig, others: &[&Rig], roles: &[Role]) {
 }
 
 fn tickets(rig: &Rig) -> (usize, usize) {
-    let faces = rig.node.workers().iter().filter_map(|worker| worker.seat.now());
-    let open = faces.filter_map(|port| port.kv.get().map(|kv| kv.open_tickets()));
-    open.fold((0, 0), |sum, open| (sum.0 + open.0, sum.1 + open.1))
+    let Some(worker) = rig.node.workers().first() else { return (0, 0) };
+    let (reply, counts) = std::sync::mpsc::sync_channel(1);
+    worker.agent.handle().cast(AgentMsg::CountLeases(reply)).expect("the agent is running");
+    counts.recv().expect("the agent replies")
 }
 
 /// Nothing is pinned, reserved or under a ticket.

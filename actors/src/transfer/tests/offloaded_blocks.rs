@@ -20,8 +20,8 @@ use starling_protocol::load::EngineLoad;
 
 use super::*;
 use crate::tree::NodeOptions;
-use crate::tree::WorkerRole;
-use crate::worker::Port;
+use crate::worker::config::WorkerRole;
+use crate::engine_handle::handle::Port;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::WorkerRequest;

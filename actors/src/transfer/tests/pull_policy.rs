@@ -33,9 +33,9 @@ use crate::transfer::Pull;
 use crate::transfer::lease::End;
 use crate::transfer::lease::HolderTicket;
 use crate::transfer::lease::Limits;
-use crate::transfer::consumer;
+use crate::transfer::pull;
 use crate::transfer::wire::KvOpened;
-use crate::worker::Blocks;
+use crate::engine_handle::blocks::Blocks;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
@@ -96,7 +96,7 @@ async fn blocks_of_a_peer_are_taken_when_they_come_sooner_and_computed_when_they
     let few = computed(&rig, 1, held("fast").await, true).await;
     assert!(few <= 700 - u64::from(BLOCKS) * 16 + 16, "{few} tokens computed: the blocks came");
     // Now a link of one byte a second, as far as is known here; the router that chose knew better.
-    let kv = rig.node.workers()[1].seat.now().and_then(|port| port.kv.get().cloned()).expect("its memory");
+    let kv = rig.node.workers()[1].kv.now().expect("its memory");
     let spec = held("slow").await;
     kv.agent.learn(1.0);
     assert_eq!(computed(&rig, 1, spec, true).await, 700, "computing was sooner");
@@ -138,7 +138,7 @@ impl StreamHandler for Opens {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn xfr_a_way_to_a_peers_memory_that_is_long_in_coming_is_waited_for_no_longer_than_computing_takes() {
     let rig = Rig::with_model("worth-way", simulated(), 1).await;
-    let kv = rig.node.workers()[0].seat.now().and_then(|port| port.kv.get().cloned()).expect("its memory");
+    let kv = rig.node.workers()[0].kv.now().expect("its memory");
     // The machine takes the connection and nobody ever reads what comes on it.
     let silent = TcpListener::bind(("127.0.0.1", 0)).expect("a port");
     let address = silent.local_addr().expect("bound").to_string();
@@ -163,7 +163,7 @@ async fn xfr_a_way_to_a_peers_memory_that_is_long_in_coming_is_waited_for_no_lon
         choice: 0,
         until: Some(Instant::now() + Duration::from_millis(250)),
     };
-    let room = Blocks::new(Vec::new(), &kv.returns);
+    let room = Blocks::new(Vec::new(), &kv.port.returns);
     let (_, end) = within("an end", pull(&job, room, |_| ())).await;
     assert_eq!((end, tickets(&rig)), (End::Late, (0, 0)), "given up, not found to be broken");
     rig.mesh.endpoints().remove(&endpoints::worker_kv(7));

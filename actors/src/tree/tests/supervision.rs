@@ -16,7 +16,7 @@ use crate::test_harness::prompt;
 use crate::test_harness::spec;
 use crate::test_harness::within;
 use crate::tree::NodeOptions;
-use crate::tree::WorkerRole;
+use crate::worker::config::WorkerRole;
 use starling_protocol::disagg::Role;
 use starling_protocol::generate::GenerateError;
 use starling_router::workers::table::Slot;

@@ -9,40 +9,38 @@ use std::sync::mpsc::TrySendError;
 use std::time::Instant;
 
 use starling_cluster::transport::stream::Context;
-use starling_cluster::transport::stream::Fault;
-use starling_cluster::transport::stream::FaultKind;
 use starling_engine::SubmitError;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::hash::block_hashes;
 use starling_metrics::Metric;
+use starling_protocol::disagg::KvSource;
+use starling_protocol::generate::GenerateFrame;
+use starling_protocol::generate::GenerateSpec;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 
-use crate::worker::WorkerShared;
-use crate::engine_handle::blocks::Arrived;
 use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::blocks::Room;
-use crate::engine_handle::blocks::RoomAsk;
-use crate::worker::handlers::generate::refusal;
-use crate::worker::migration::outbound::Luggage;
-use crate::worker::migration::outbound::TakenOver;
-use crate::worker::request_table::RequestKey;
-use super::pull_policy::Known;
-use crate::engine_handle::handle::AnswerStart;
-use crate::engine_handle::handle::Command;
-use crate::engine_handle::handle::Delivery;
+use crate::engine_handle::command::Arrived;
+use crate::engine_handle::command::Command;
+use crate::engine_handle::command::Room;
 use crate::engine_handle::handle::Port;
-use crate::engine_handle::handle::Submission;
+use crate::engine_handle::migration::Luggage;
+use crate::engine_handle::migration::TakenOver;
+use crate::engine_handle::request::AnswerStart;
+use crate::engine_handle::request::Delivery;
+use crate::engine_handle::request::RequestKey;
+use crate::engine_handle::request::Submission;
+use crate::transfer::End;
 use crate::transfer::Heard;
 use crate::transfer::KvFace;
 use crate::transfer::Pull;
-use crate::transfer::lease::End;
-use crate::transfer::consumer;
-use starling_protocol::disagg::KvSource;
-use starling_protocol::generate::GenerateFrame;
-use starling_protocol::generate::GenerateSpec;
+use crate::transfer::pull;
+use crate::worker::context::WorkerShared;
+use crate::worker::errors::busy;
+use crate::worker::errors::refusal;
+use super::pull_policy::Known;
 
 /// A request and where its first blocks are.
 pub(crate) struct Sourced {
@@ -101,11 +99,7 @@ async fn bring(sourced: &Sourced, prompt: &Arc<[TokenId]>) -> Brought {
     // What the source computes ends in a block that is filled in part.
     let extra = usize::from(source.compute);
     let blocks = hashes.len() + extra;
-    let (reply, answer) = oneshot::channel();
-    let ask = RoomAsk { hashes, tokens: prompt.clone(), extra, reply };
-    let asked = port.commands.try_send(Command::Room(Box::new(ask))).is_ok();
-    let room = if asked { answer.await.ok().flatten() } else { None };
-    let Some(Room { here, room }) = room else {
+    let Ok(Some(Room { here, room })) = port.reserve_blocks(hashes, prompt.clone(), extra).await else {
         count(source, "no_room");
         return Brought::default();
     };
@@ -214,10 +208,6 @@ async fn go_on(sourced: Sourced, prompt: Arc<[TokenId]>, brought: Brought) {
         },
     };
     outbox.try_send(last).ok();
-}
-
-pub(super) fn busy(reason: String) -> Fault {
-    Fault::new(FaultKind::Unavailable, reason)
 }
 
 fn count(source: &KvSource, outcome: &'static str) {

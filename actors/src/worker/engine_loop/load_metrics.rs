@@ -11,12 +11,11 @@ use starling_kv::offload::TierLoad;
 use starling_kv::offload::TierStats;
 use starling_metrics::Metric;
 use starling_protocol::load::EngineLoad;
-use tokio::sync::watch;
-
 use starling_protocol::load::LoadReport;
 use starling_protocol::load::TierRates;
 use starling_router::workers::step_time_model::RateBook;
 use starling_router::workers::step_time_model::StepFacts;
+use tokio::sync::watch;
 
 /// What was measured so far.
 #[derive(Debug)]
@@ -88,7 +87,8 @@ impl Meter {
     pub(crate) fn observe(
         &mut self,
         report: &watch::Sender<LoadReport>,
-        (load, admitted): (EngineLoad, u64),
+        load: EngineLoad,
+        admitted: u64,
         took: Option<Duration>,
     ) {
         let sampled = load.tokens_generated.saturating_sub(self.last.tokens_generated);

@@ -2,10 +2,11 @@
 //!
 //! Owned by the worker actor, through [`super::engine_loop::thread`]. Owns the engine, the ledger of live requests and
 //! the event publisher. Never: waits for a client (outboxes hold a request's whole budget), nor for a subscriber.
-//! Bounds: [`crate::engine_handle::handle::COMMANDS_MAX`] commands; the engine's own limits on sequences.
+//! Bounds: [`crate::engine_handle::command::COMMANDS_MAX`] commands; the engine's own limits on sequences.
 //! If it dies: the actor hears of it and fails, every outbox closes, streams end with a typed fault.
 
-pub(crate) mod load_metrics;
+mod transfer_blocks;
+mod load_metrics;
 pub(crate) mod thread;
 
 use std::collections::HashMap;
@@ -21,7 +22,6 @@ use std::sync::mpsc::TryRecvError;
 use std::time::Duration;
 use std::time::Instant;
 
-use starling_cluster::supervision::Tasks;
 use starling_cluster::transport::stream::Fault;
 use starling_cluster::transport::stream::FaultKind;
 use starling_engine::Engine;
@@ -40,33 +40,31 @@ use starling_ids::Incarnation;
 use starling_ids::WorkerId;
 use starling_kv::offload::TierOptions;
 use starling_kv::offload::TierStats;
+use starling_protocol::load::LoadReport;
 use starling_protocol::model::Capabilities;
 use starling_protocol::model::EngineLimits;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 
 use crate::engine_handle::blocks::Blocks;
-use crate::engine_handle::blocks::Lending;
+use crate::engine_handle::blocks::Place;
 use crate::engine_handle::blocks::Returns;
+use crate::engine_handle::command::Command;
+use crate::engine_handle::handle::Cancels;
+use crate::engine_handle::migration::Arrivals;
+use crate::engine_handle::migration::Luggage;
+use crate::engine_handle::migration::TakenOver;
+use crate::engine_handle::request::AnswerStart;
+use crate::engine_handle::request::Delivery;
+use crate::engine_handle::request::RequestKey;
+use crate::engine_handle::request::Submission;
+use crate::engine_handle::watchdog::Watchdog;
+use load_metrics::Meter;
+use super::kv_event_publisher::Publisher;
 use super::migration::outbound::Departures;
-use super::migration::outbound::Luggage;
-use super::migration::outbound::TakenOver;
 use super::request_table::Applied;
 use super::request_table::Ledger;
-use super::request_table::RequestKey;
-use load_metrics::Meter;
-use crate::engine_handle::handle::AnswerStart;
-use crate::engine_handle::handle::Cancels;
-use crate::engine_handle::handle::Command;
-use crate::engine_handle::handle::Delivery;
-use crate::engine_handle::handle::Submission;
-use super::kv_event_publisher::Publisher;
-use crate::engine_handle::watchdog::Watchdog;
-use crate::transfer::AgentShared;
-use crate::transfer::KvFace;
-use crate::transfer::Place;
-use crate::transfer::lease::Party;
-use starling_protocol::load::LoadReport;
+use transfer_blocks::Lending;
 
 /// Longest wait for a command while an engine says it is idle with requests in it.
 const RECHECK: Duration = Duration::from_millis(20);
@@ -80,6 +78,8 @@ const CLOSE_WITHIN: Duration = Duration::from_secs(5);
 /// What the thread tells its actor.
 #[derive(Debug)]
 pub(crate) enum EngineNews {
+    /// The engine has a KV pool that transports can access. Sent before the first `Ready`.
+    KvPool(Box<Place>),
     /// The engine is built, or back, and takes requests.
     Ready(Box<Capabilities>),
     /// The engine runs elsewhere and cannot be asked now.
@@ -108,9 +108,7 @@ pub(crate) struct EngineArgs {
     /// What is wrong with it on command.
     pub(crate) faults: Option<FaultSwitch>,
     pub(crate) returns: Arc<Returns>,
-    pub(crate) kv: Arc<OnceLock<Arc<KvFace>>>,
-    pub(crate) agent: Arc<AgentShared>,
-    pub(crate) tasks: Tasks,
+    pub(crate) arrivals: Arc<Arrivals>,
     pub(crate) tell: Box<dyn Fn(EngineNews) + Send>,
 }
 
@@ -158,15 +156,14 @@ impl<'a> EngineLoop<'a> {
         }
         engine.wake_by(args.returns.waker());
         let capabilities = engine.capabilities().clone();
+        let mut lends = false;
         if let Some(memory) = engine.memory() {
-            let party = Party { worker: args.worker.clone(), incarnation: args.incarnation };
             let (layout, shape, numbers) = (capabilities.layout_digest, args.model.layout(), args.model.numbers());
             let place = Place { layout, shape, numbers, memory, lower: engine.tier_reader() };
-            let face = KvFace::new(party, place, &args.returns, &args.agent, &args.tasks);
-            args.kv.get_or_init(|| Arc::new(face));
+            lends = place.lower.is_some();
+            (args.tell)(EngineNews::KvPool(Box::new(place)));
         }
         let publisher = Publisher::new(args.worker.clone(), args.incarnation, args.epoch, args.silent);
-        let lends = args.kv.get().is_some_and(|kv| kv.lower.is_some());
         let meter = Meter::new(&args.worker, lends);
         let (lending, departures) = (Lending::new(args.returns.clone()), Departures::new(args.returns.clone()));
         let paused = HashMap::new();
@@ -234,7 +231,7 @@ impl<'a> EngineLoop<'a> {
                 self.meter.observe_tiers(&stats);
                 self.args.tiers_told.send_replace(Some(stats));
             }
-            self.meter.observe(&self.args.load, (self.engine.load(), self.admitted), own.then_some(took));
+            self.meter.observe(&self.args.load, self.engine.load(), self.admitted, own.then_some(took));
             if idle && !self.wait_for_command() {
                 return Ok(());
             }
@@ -285,7 +282,7 @@ impl<'a> EngineLoop<'a> {
 
     /// Running requests have left their worker and are a moment away: one that misses the next step waits for all of it.
     fn await_arrivals(&mut self, step: Duration, stop: &AtomicBool) {
-        let Some(arrivals) = self.args.kv.get().map(|kv| kv.arrivals.clone()) else { return };
+        let arrivals = &self.args.arrivals;
         let patience = if step.is_zero() { ARRIVAL_MAX } else { ARRIVAL_MAX.min(step / 2) };
         while let Some(until) = arrivals.until(patience) {
             let left = until.saturating_duration_since(Instant::now());
@@ -443,7 +440,7 @@ impl<'a> EngineLoop<'a> {
             // Nobody to tell when the stream is gone.
             outbox.try_send(Delivery::Fail(fault)).ok();
         }
-        self.meter.observe(&self.args.load, (self.engine.load(), self.admitted), None);
+        self.meter.observe(&self.args.load, self.engine.load(), self.admitted, None);
     }
 }
 

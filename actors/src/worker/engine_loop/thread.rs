@@ -13,20 +13,18 @@ use starling_engine::stall::CHECK_INTERVAL;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::Semaphore;
 
+use crate::engine_handle::command::Command;
+use crate::engine_handle::watchdog::Watchdog;
+use crate::worker::context::ENGINES_MAX;
 use super::EngineArgs;
 use super::run;
-use crate::engine_handle::handle::Command;
-use crate::engine_handle::watchdog::Watchdog;
-
-/// Engines per worker, including abandoned ones. Each holds a KV pool until its thread exits.
-pub(super) const ENGINES_MAX: usize = 3;
 
 /// How long a stopping thread may take to finish its step and flush the disk tier.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The running thread. Dropping the handle stops the thread after the current step.
 #[derive(Debug)]
-pub(super) struct EngineThread {
+pub(crate) struct EngineThread {
     stop: Arc<AtomicBool>,
     wake: SyncSender<Command>,
     watchdog: Arc<Watchdog>,
@@ -36,7 +34,7 @@ pub(super) struct EngineThread {
 
 impl EngineThread {
     /// Starts the thread, named `engine-N`. The engine is built once one of `slots` is free.
-    pub(super) fn start(args: EngineArgs, wake: SyncSender<Command>, slots: Arc<Semaphore>) -> std::io::Result<Self> {
+    pub(crate) fn start(args: EngineArgs, wake: SyncSender<Command>, slots: Arc<Semaphore>) -> std::io::Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let (running, exited) = sync_channel(0);
         let handle = Self { stop: stop.clone(), wake, watchdog: args.watchdog.clone(), exited };

@@ -1,4 +1,4 @@
-//! The two endpoints of a worker: requests in, events out. Refusals are typed and come before any accept.
+//! The generate endpoint: validates and admits requests. Refusals are typed and come before any accept.
 //!
 //! Called by links and local opens, on the runtime. Registered once per worker for the life of the node; the seat
 //! leads to the worker's present life. Bounds: the command channel; the engine's queue says the last word.
@@ -21,48 +21,43 @@ use starling_engine::CacheIsolation;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_metrics::Metric;
+use starling_protocol::generate::Accepted;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate::WorkerRequest;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio::time::timeout;
 
-use crate::worker::WorkerShared;
-use super::response_stream::InFlightGuard;
+use crate::engine_handle::command::Command;
+use crate::engine_handle::handle::CancelGuard;
+use crate::engine_handle::handle::Port;
+use crate::engine_handle::request::AnswerStart;
+use crate::engine_handle::request::Delivery;
+use crate::engine_handle::request::RequestKey;
+use crate::engine_handle::request::Submission;
+use crate::worker::context::InFlightGuard;
+use crate::worker::context::WorkerShared;
+use crate::worker::disagg::remote_prefill::Sourced;
+use crate::worker::disagg::remote_prefill;
+use crate::worker::errors::draining;
+use crate::worker::errors::invalid;
+use crate::worker::errors::overloaded;
+use crate::worker::errors::refusal;
+use crate::worker::errors::restarting;
+use crate::worker::migration::inbound::Arriving;
+use crate::worker::migration::inbound;
+use crate::worker::structured_output::prepare;
 use super::response_stream::RequestStream;
-use super::response_stream::Subscription;
 use super::response_stream::TypedEnd;
 use super::response_stream::Wish;
 use super::response_stream::forward;
-use super::response_stream::publish;
-use crate::worker::structured_output::prepare;
-use crate::worker::request_table::RequestKey;
-use crate::engine_handle::handle::AnswerStart;
-use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::handle::Command;
-use crate::engine_handle::handle::Delivery;
-use crate::engine_handle::handle::Port;
-use crate::engine_handle::handle::Submission;
-use crate::engine_handle::handle::Subscribed;
-use crate::worker::disagg::remote_prefill;
-use crate::worker::disagg::remote_prefill::Sourced;
-use crate::worker::migration::inbound;
-use crate::worker::migration::inbound::Arriving;
-use starling_protocol::generate::Accepted;
-use starling_protocol::generate::GUIDE;
-use starling_protocol::generate::GenerateSpec;
-use starling_protocol::generate::WorkerRequest;
 
 /// Most answers of one request.
 const CHOICES_MAX: u32 = 16;
 
-/// Longest wait for the engine thread's verdict; it comes between two steps.
-const VERDICT_MAX: Duration = Duration::from_secs(20);
-
 /// How long admission waits for the current engine step to end; below the client's accept timeout.
 const ADMISSION_WAIT: Duration = Duration::from_secs(5);
-
-/// When a refused client may try again.
-const RETRY_AFTER_MS: u64 = 1_000;
 
 /// Takes requests.
 pub(crate) struct GenerateDoor(pub(crate) Arc<WorkerShared>);
@@ -84,8 +79,7 @@ impl StreamHandler for GenerateDoor {
                     let deadline = Instant::now().checked_add(context.time_left);
                     let tasks = cancel.port.tasks.clone();
                     let leave = may_move.then(|| {
-                        let name = (context.request, context.attempt);
-                        (Wish::of(&shared), cancel.port.lives.enter(name, cancel.key))
+                        (Wish::of(&shared), cancel.port.lives.enter(context.request, context.attempt, cancel.key))
                     });
                     let tx = TypedEnd::new(tx);
                     let stream = RequestStream { outbox, tx, rx, cancel, in_flight, deadline, leave };
@@ -123,8 +117,8 @@ async fn admit(shared: &Arc<WorkerShared>, context: &Context, body: &[u8]) -> Re
     let (sender, outbox) = mpsc::channel(outbox_frames(shared, &request.spec));
     let cancel = CancelGuard { port: port.clone(), key, ended: false };
     let seed = request.spec.hash_seed(shared.model.card().hash_seed);
-    let may_move = request.may_move && port.kv.get().is_some();
-    let spec = match begin(shared, &port, context, request, (seed, key, &sender))? {
+    let may_move = request.may_move && shared.connector(&port).is_some();
+    let spec = match begin(shared, &port, context, request, seed, key, &sender)? {
         Begin::Here(spec) => *spec,
         Begin::Apart(task) => {
             // Its number is not known before the engine has it: the router counts it until it should have been reported.
@@ -189,11 +183,13 @@ fn begin(
     port: &Arc<Port>,
     context: &Context,
     request: WorkerRequest,
-    (seed, key, outbox): (HashSeed, RequestKey, &mpsc::Sender<Delivery>),
+    seed: HashSeed,
+    key: RequestKey,
+    outbox: &mpsc::Sender<Delivery>,
 ) -> Result<Begin, Fault> {
     let WorkerRequest { spec, source, moves, .. } = request;
     let (shared, port, context, outbox) = (shared.clone(), port.clone(), context.clone(), outbox.clone());
-    let kv = port.kv.get().cloned();
+    let kv = shared.connector(&port);
     if let Some(moves) = moves {
         let kv = kv.ok_or_else(|| Fault::new(FaultKind::Draining, "running requests are not taken over here"))?;
         let arriving = Arriving { shared, port, kv, moves, spec, context, seed, key, outbox };
@@ -287,63 +283,3 @@ fn outbox_frames(shared: &WorkerShared, spec: &GenerateSpec) -> usize {
     spec.choices as usize * (tokens + 2) + 3
 }
 
-pub(super) fn refusal(error: &SubmitError) -> Fault {
-    match error {
-        SubmitError::Full { .. } => overloaded(&error.to_string()),
-        SubmitError::Empty | SubmitError::TooLong { .. } | SubmitError::PoolTooSmall { .. } => {
-            invalid(error.to_string(), "prompt")
-        }
-        SubmitError::UnknownToken { .. } => invalid(error.to_string(), "prompt"),
-        SubmitError::Guide(_) => invalid(error.to_string(), GUIDE),
-        SubmitError::Unsupported { param, .. } => invalid(error.to_string(), param),
-        SubmitError::Away(_) => Fault::new(FaultKind::Unavailable, error.to_string()),
-    }
-}
-
-fn invalid(message: String, param: &str) -> Fault {
-    Fault { param: Some(param.to_owned()), ..Fault::new(FaultKind::Invalid, message) }
-}
-
-pub(super) fn overloaded(message: &str) -> Fault {
-    Fault::new(FaultKind::Overloaded, message).retry_after_ms(RETRY_AFTER_MS)
-}
-
-fn draining(shared: &WorkerShared) -> Fault {
-    Fault::new(FaultKind::Draining, format!("worker {} takes nothing new", shared.id))
-}
-
-fn restarting() -> Fault {
-    Fault::new(FaultKind::Unavailable, "the worker is starting")
-}
-
-/// Takes subscribers.
-pub(crate) struct EventsDoor(pub(crate) Arc<WorkerShared>);
-
-impl StreamHandler for EventsDoor {
-    fn open(&self, incoming: Incoming) -> BoxFuture<'static, ()> {
-        let shared = self.0.clone();
-        async move {
-            match subscribe(&shared, &incoming.body).await {
-                Err(fault) => incoming.acceptor.reject(fault),
-                Ok((port, (id, queue))) => {
-                    let Some((tx, rx)) = incoming.acceptor.accept(Bytes::new()) else { return };
-                    let tasks = port.tasks.clone();
-                    // Refused when the worker died just now: the stream breaks and is subscribed to again.
-                    tasks.spawn(publish(Subscription { id, queue, tx, rx, port, shared }));
-                }
-            }
-        }
-        .boxed()
-    }
-}
-
-async fn subscribe(shared: &WorkerShared, body: &[u8]) -> Result<(Arc<Port>, Subscribed), Fault> {
-    // An older router says nothing, a newer one more than is known here: both have events at least.
-    let wants = rmp_serde::from_slice(body).unwrap_or_default();
-    let port = shared.seat.now().ok_or_else(restarting)?;
-    let (reply, answer) = oneshot::channel();
-    port.commands.try_send(Command::Subscribe(wants, reply)).map_err(|_| restarting())?;
-    let queue = timeout(VERDICT_MAX, answer).await.map_err(|_| restarting())?.map_err(|_| restarting())?;
-    let queue = queue.ok_or_else(|| overloaded("too many subscribers"))?;
-    Ok((port, queue))
-}

@@ -1,4 +1,6 @@
-//! TODO: describe this module.
+//! Handlers for a worker's stream endpoints.
 
+pub(crate) mod kv_events;
+pub(crate) mod kv_transfer;
 pub(crate) mod response_stream;
 pub(crate) mod generate;

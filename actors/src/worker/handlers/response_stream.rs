@@ -5,8 +5,6 @@
 //! the sequences are cancelled unless they ended, and the client sees a typed end. While the worker wants to be rid of its
 //! requests, clients that can are asked now and then to go elsewhere.
 
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +13,8 @@ use starling_cluster::transport::stream::Fault;
 use starling_cluster::transport::stream::FaultKind;
 use starling_cluster::transport::stream::StreamRx;
 use starling_cluster::transport::stream::StreamTx;
+use starling_protocol::generate::NO_DEADLINE;
+use starling_protocol::generate::WayNote;
 use tokio::sync::mpsc;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -22,27 +22,17 @@ use tokio::time::MissedTickBehavior;
 use tokio::time::interval_at;
 use tokio::time::sleep_until;
 
-use crate::worker::WorkerShared;
-use crate::worker::migration::outbound::LiveEntry;
 use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::handle::Command;
-use crate::engine_handle::handle::Delivery;
-use crate::engine_handle::handle::Port;
-use crate::worker::kv_event_publisher::SubscriberId;
-use crate::worker::kv_event_publisher::encode;
-use starling_protocol::generate::NO_DEADLINE;
-use starling_protocol::generate::WayNote;
-use starling_protocol::load::LoadReport;
-use starling_protocol::worker_events::WorkerNews;
+use crate::engine_handle::migration::LiveEntry;
+use crate::engine_handle::request::Delivery;
+use crate::worker::context::InFlightGuard;
+use crate::worker::context::WorkerShared;
 
 /// How often a silent request stream shows that its worker is alive; well below the reader's inactivity limit.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// What the client of a cut-off answer reads, whichever of the two it was.
 const WORKER_ENDED: &str = "the worker ended before the answer did: it is shutting down, or it failed and starts again";
-
-/// How often a subscriber hears of the load even if it stays as it is.
-pub(crate) const REPORT_EVERY: Duration = Duration::from_millis(200);
 
 /// A sending half that ends with a typed fault when it is dropped without another end.
 #[derive(Debug)]
@@ -67,23 +57,6 @@ impl Drop for TypedEnd {
         if let Some(tx) = self.0.take() {
             tx.fail(Fault::new(FaultKind::Unavailable, WORKER_ENDED));
         }
-    }
-}
-
-/// Counts a request as in flight at this worker while it lives.
-#[derive(Debug)]
-pub(crate) struct InFlightGuard(Arc<WorkerShared>);
-
-impl InFlightGuard {
-    pub(crate) fn new(shared: &Arc<WorkerShared>) -> Self {
-        shared.in_flight.send_modify(|count| *count += 1);
-        Self(shared.clone())
-    }
-}
-
-impl Drop for InFlightGuard {
-    fn drop(&mut self) {
-        self.0.in_flight.send_modify(|count| *count = count.saturating_sub(1));
     }
 }
 
@@ -197,75 +170,3 @@ async fn send(tx: &StreamTx, frame: &impl Serialize) -> Result<(), Option<Fault>
     tx.send(bytes.into()).await.map_err(|_| None)
 }
 
-/// One subscriber's stream.
-pub(crate) struct Subscription {
-    pub(crate) id: SubscriberId,
-    pub(crate) queue: mpsc::Receiver<Bytes>,
-    pub(crate) tx: StreamTx,
-    pub(crate) rx: StreamRx,
-    pub(crate) port: Arc<Port>,
-    pub(crate) shared: Arc<WorkerShared>,
-}
-
-/// Carries events and load reports until the subscriber leaves, falls behind, or the engine ends.
-pub(crate) async fn publish(subscription: Subscription) {
-    let Subscription { id, mut queue, tx, mut rx, port, shared } = subscription;
-    let mut listening = true;
-    let mut load = port.load.clone();
-    load.mark_changed();
-    let mut heartbeat = interval_at(Instant::now() + REPORT_EVERY, REPORT_EVERY);
-    heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let end = loop {
-        let frame = tokio::select! {
-            biased;
-            _ = tx.cancelled() => break None,
-            frame = queue.recv() => match frame {
-                Some(frame) => frame,
-                None => {
-                    let why = "the event queue was cut: it was full, or the worker restarts; subscribe again";
-                    break Some(Fault::new(FaultKind::Unavailable, why));
-                }
-            },
-            asked = rx.recv(), if listening => {
-                match asked {
-                    Some(Ok(frame)) => ask(&port, id, &frame),
-                    // It has nothing to ask, or is gone, which shows above.
-                    _ => listening = false,
-                }
-                continue;
-            }
-            changed = load.changed() => match changed {
-                Ok(()) => report(&mut load, &port, &shared),
-                Err(_) => break Some(Fault::new(FaultKind::Unavailable, "the worker is being restarted")),
-            },
-            _ = heartbeat.tick() => report(&mut load, &port, &shared),
-        };
-        if tx.send(frame).await.is_err() {
-            break None;
-        }
-    };
-    match end {
-        Some(fault) => tx.fail(fault),
-        None => tx.end(),
-    }
-    drop(rx);
-}
-
-/// A subscriber found that what it knows differs.
-fn ask(port: &Port, id: SubscriberId, frame: &[u8]) {
-    match rmp_serde::from_slice(frame) {
-        // A full channel is no loss: the next digests differ as well.
-        Ok(ask) => drop(port.commands.try_send(Command::Buckets(id, ask))),
-        Err(error) => tracing::debug!(%error, "a question of a newer release"),
-    }
-}
-
-fn report(load: &mut watch::Receiver<LoadReport>, port: &Port, shared: &WorkerShared) -> Bytes {
-    let mut report = load.borrow_and_update().clone();
-    report.turn_age_ms = u64::try_from(port.watchdog.silence().as_millis()).unwrap_or(u64::MAX);
-    if let Some(kv) = port.kv.get() {
-        report.link = kv.link();
-    }
-    report.draining = shared.draining.load(Ordering::Relaxed);
-    encode(&WorkerNews::Load(report)).unwrap_or_default()
-}

@@ -17,33 +17,32 @@ use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_kv::hash::block_hashes;
+use starling_protocol::disagg::KvSource;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate::Moves;
 use tokio::sync::mpsc;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::worker::WorkerShared;
-use crate::engine_handle::blocks::Arrived;
-use crate::engine_handle::blocks::Room;
-use crate::engine_handle::blocks::RoomAsk;
-use crate::worker::handlers::generate::refusal;
-use super::outbound::Coming;
-use super::outbound::Luggage;
-use super::outbound::TakenOver;
-use crate::worker::request_table::RequestKey;
-use crate::engine_handle::handle::AnswerStart;
-use crate::engine_handle::handle::Command;
-use crate::engine_handle::handle::Delivery;
+use crate::engine_handle::command::Arrived;
+use crate::engine_handle::command::Command;
+use crate::engine_handle::command::Room;
 use crate::engine_handle::handle::Port;
-use crate::engine_handle::handle::Submission;
-use crate::worker::disagg::remote_prefill::busy;
+use crate::engine_handle::migration::Coming;
+use crate::engine_handle::migration::Luggage;
+use crate::engine_handle::migration::TakenOver;
+use crate::engine_handle::request::AnswerStart;
+use crate::engine_handle::request::Delivery;
+use crate::engine_handle::request::RequestKey;
+use crate::engine_handle::request::Submission;
+use crate::transfer::End;
 use crate::transfer::Heard;
 use crate::transfer::KvFace;
 use crate::transfer::Pull;
-use crate::transfer::lease::End;
-use crate::transfer::consumer;
-use starling_protocol::disagg::KvSource;
-use starling_protocol::generate::GenerateSpec;
-use starling_protocol::generate::Moves;
+use crate::transfer::pull;
+use crate::worker::context::WorkerShared;
+use crate::worker::errors::busy;
+use crate::worker::errors::refusal;
 
 /// Blocks that a request may fill while it is on its way; one that fills more is handed over before.
 const EXTRA_BLOCKS: usize = 6;
@@ -159,9 +158,9 @@ async fn bring_one(arriving: &Arriving, choice: u32) -> Result<Option<Brought>, 
     let job = Pull { mesh: &shared.mesh, kv, source: &source, spec, context, first, blocks, live, choice, until: None };
     let (mut last, mut coming, mut over) = (None, None::<Coming>, false);
     let (ready, end) = pull(&job, room, |heard| match heard {
-        Heard::Cut => coming = Some(Coming::new(&kv.arrivals)),
+        Heard::Cut => coming = Some(Coming::new(&port.arrivals)),
         Heard::Last { tokens, computed, paused } => {
-            coming.get_or_insert_with(|| Coming::new(&kv.arrivals)).left();
+            coming.get_or_insert_with(|| Coming::new(&port.arrivals)).left();
             tracing::debug!(request = %context.request, paused = ?paused.elapsed(), "it has left its worker");
             last = Some((tokens, computed, paused));
         }
@@ -189,10 +188,7 @@ async fn bring_one(arriving: &Arriving, choice: u32) -> Result<Option<Brought>, 
 async fn room(port: &Port, hashes: Vec<BlockHash>, tokens: &Arc<[TokenId]>, extra: usize) -> Option<Room> {
     let until = Instant::now() + ROOM_MAX;
     loop {
-        let (reply, answer) = oneshot::channel();
-        let ask = RoomAsk { hashes: hashes.clone(), tokens: tokens.clone(), extra, reply };
-        port.commands.try_send(Command::Room(Box::new(ask))).ok()?;
-        let room = answer.await.ok()?;
+        let room = port.reserve_blocks(hashes.clone(), tokens.clone(), extra).await.ok()?;
         if room.is_some() || Instant::now() >= until {
             return room;
         }

@@ -1,4 +1,4 @@
-//! TODO: describe this module.
+//! Live migration of running requests and their KV blocks between workers.
 
 pub(crate) mod inbound;
 pub(crate) mod outbound;

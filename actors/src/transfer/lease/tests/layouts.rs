@@ -8,7 +8,7 @@ use super::*;
 
 #[test]
 fn xfr_09_other_layouts_are_refused_by_name() {
-    let mut holder = Holder::new(party("p", 1), LAYOUT, limits());
+    let mut holder = Holder::new(party("p", 1), LAYOUT.0, LAYOUT.1, limits());
     for (layout, bytes) in [(8, 100), (7, 200), (0, 0)] {
         let error = holder.open(ms(0), Asked { layout, block_bytes: bytes, ..asked(1, 1, 1) }).expect_err("refused");
         assert!(matches!(error, Refusal::Layout { .. }), "{error:?}");
@@ -23,7 +23,7 @@ fn xfr_09_other_layouts_are_refused_by_name() {
 fn xfr_09_what_differs_between_two_layouts_is_said() {
     let (dtype, order) = (KvDtype::F16, KvOrder::LayerKvTokenHeadDim);
     let ours = KvLayout { layers: 2, kv_heads: 4, head_dim: 8, dtype, block_tokens: 16, order, tp_rank: 0, tp_size: 1 };
-    let mut holder = Holder::new(party("p", 1), LAYOUT, limits()).shaped(Some(ours), 5);
+    let mut holder = Holder::new(party("p", 1), LAYOUT.0, LAYOUT.1, limits()).shaped(Some(ours), 5);
     let mut refused = |shape| {
         let other = Asked { layout: 8, shape, ..asked(1, 1, 1) };
         holder.open(ms(0), other).expect_err("refused").to_string()
@@ -56,7 +56,7 @@ fn xfr_09_another_order_of_the_same_numbers_is_taken_by_whoever_can_convert_it()
     let ours = KvLayout { layers: 2, kv_heads: 4, head_dim: 8, dtype, block_tokens: 16, order, tp_rank: 0, tp_size: 1 };
     let theirs = KvLayout { order: KvOrder::LayerHeadKeysTransposed, ..ours };
     let opens = |numbers, asked: Asked| {
-        Holder::new(party("p", 1), LAYOUT, limits()).shaped(Some(ours), numbers).open(ms(0), asked).is_ok()
+        Holder::new(party("p", 1), LAYOUT.0, LAYOUT.1, limits()).shaped(Some(ours), numbers).open(ms(0), asked).is_ok()
     };
     let other = Asked { layout: 8, shape: Some(theirs), numbers: 5, ..asked(1, 1, 1) };
     assert!(opens(5, other.clone()));

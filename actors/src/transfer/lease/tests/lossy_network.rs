@@ -76,7 +76,7 @@ impl World {
     fn new() -> Self {
         Self {
             now: ms(0),
-            holder: Some(Holder::new(party("p", 1), LAYOUT, limits())),
+            holder: Some(Holder::new(party("p", 1), LAYOUT.0, LAYOUT.1, limits())),
             holder_life: 1,
             taker: Taker::new(limits()),
             pins: BTreeMap::new(),
@@ -152,13 +152,16 @@ impl World {
             Deed::HolderDies => {
                 self.holder_life += 1;
                 self.pins.clear();
-                self.holder = Some(Holder::new(party("p", self.holder_life), LAYOUT, limits()));
+                self.holder = Some(Holder::new(party("p", self.holder_life), LAYOUT.0, LAYOUT.1, limits()));
             }
             Deed::PeerGone => {
-                let effects = self.taker.gone(&party("p", self.holder_life.saturating_sub(1).max(1)));
-                self.took(effects, None);
-                let effects = self.holder.as_mut().map(|holder| holder.gone(&party("d", 1))).unwrap_or_default();
-                self.held(effects);
+                // The link fails, which breaks the stream of every lease.
+                for id in 1..=u64::from(self.attempts.values().sum::<u32>()) {
+                    let effects = self.taker.end(TakerTicket(id), End::PeerGone);
+                    self.took(effects, None);
+                    let effects = self.holder.as_mut().map(|holder| holder.end(HolderTicket(id), End::PeerGone));
+                    self.held(effects.unwrap_or_default());
+                }
             }
             Deed::Pass { ms: passed } => {
                 self.now += ms(passed);
@@ -181,8 +184,6 @@ impl World {
         self.room.extend(room.iter().copied());
         let holder = party("p", self.holder_life);
         let wanted = Wanted {
-            request: RequestId(request),
-            attempt: AttemptId(*attempt),
             holder: holder.clone(),
             first: 0,
             room,
@@ -207,7 +208,7 @@ impl World {
                 }
             }
             Message::Say(ticket, attempt, word) => {
-                if let Ok(effects) = holder.said(self.now, (ticket, attempt), word) {
+                if let Ok(effects) = holder.said(self.now, ticket, attempt, word) {
                     self.held(effects);
                 }
             }
@@ -221,7 +222,7 @@ impl World {
                 self.taker.accepted(self.now, ticket, theirs).ok();
             }
             Answer::Granted(ticket, theirs, blocks) => {
-                self.taker.granted(self.now, (ticket, theirs), &blocks).ok();
+                self.taker.granted(self.now, ticket, theirs, &blocks).ok();
             }
             Answer::Over(ticket) => {
                 let effects = self.taker.end(ticket, End::PeerGone);
@@ -253,7 +254,7 @@ impl World {
             1 => Err(End::Broken),
             _ => Ok(()),
         };
-        let effects = self.taker.landed(self.now, ticket, (&pieces, result));
+        let effects = self.taker.landed(self.now, ticket, &pieces, result);
         self.took(effects, None);
         if self.taker.progress(ticket).is_some_and(|(_, all)| all) {
             let effects = self.taker.end(ticket, End::Complete);
