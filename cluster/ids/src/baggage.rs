@@ -1,6 +1,6 @@
 //! Key and value pairs that travel with a request over every hop, as W3C baggage does between HTTP services.
 //!
-//! Part of [`starling_cluster::transport::context::Context`]. Pure. Bounds: [`Baggage::PAIRS_MAX`] pairs and [`Baggage::BYTES_MAX`] bytes of keys and
+//! Part of the request `Context`. Pure. Bounds: [`Baggage::PAIRS_MAX`] pairs and [`Baggage::BYTES_MAX`] bytes of keys and
 //! values, checked where a pair is set and again where a peer's baggage is read.
 
 use serde::Deserialize;

@@ -122,12 +122,6 @@ impl Fabric {
         self.listener.as_ref().is_some_and(std::thread::JoinHandle::is_finished)
     }
 
-    /// Who this is.
-    #[must_use]
-    pub fn host(&self) -> HostId {
-        self.host.id
-    }
-
     /// What peers may touch.
     #[must_use]
     pub fn grants(&self) -> &Arc<Grants> {

@@ -2,8 +2,6 @@
 //!
 //! Called for each packet and each exchange of states. Pure. Bounds: what one packet or message holds.
 
-use std::time::Duration;
-
 use foca::Header;
 use foca::Member;
 use foca::Message;
@@ -66,7 +64,8 @@ impl Driver {
     }
 
     /// Learns what another node has exported. It is not passed on: the others know it already.
-    pub fn import(&mut self, known: Vec<Member<Identity>>, now: Duration) {
+    #[cfg(test)]
+    pub(super) fn import(&mut self, known: Vec<Member<Identity>>, now: std::time::Duration) {
         self.observe(now);
         self.learn(known, PassOn::No);
         self.settle();

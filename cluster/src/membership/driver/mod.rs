@@ -275,8 +275,8 @@ impl Driver {
     }
 
     /// All that is known about members, down ones included, for a node that joins.
-    #[must_use]
-    pub fn export(&self) -> Vec<Member<Identity>> {
+    #[cfg(test)]
+    fn export(&self) -> Vec<Member<Identity>> {
         let known = self.foca.iter_membership_state().filter(|member| !self.unshared.contains(&member.id().key()));
         known.cloned().chain([self.own_member()]).collect()
     }
