@@ -41,7 +41,7 @@ pub fn svg(points: &[Point], title: &str) -> String {
     for (at, policy) in policies.iter().enumerate() {
         let (x, y) = (LEFT + 150.0 * (at % 4) as f64, TOP + HEIGHT + 62.0 + 18.0 * (at / 4) as f64);
         line(&mut out, &[(x, y - 4.0), (x + 22.0, y - 4.0)], COLOURS[at % COLOURS.len()]);
-        text(&mut out, (x + 28.0, y), "start", policy);
+        text(&mut out, x + 28.0, y, "start", policy);
     }
     out.push_str("</svg>\n");
     out
@@ -61,17 +61,17 @@ fn panel(out: &mut String, points: &[Point], policies: &[&str], panel: &Panel<'_
     let (low, high) = (low.floor(), high.ceil().max(low.floor() + 1.0));
     let x = |pace: f64| panel.x + WIDTH * if to > from { (pace - from) / (to - from) } else { 0.5 };
     let y = |ms: f64| TOP + HEIGHT * (1.0 - (ms.max(0.1).log10() - low) / (high - low));
-    grid(out, panel.x, (low, high), &y);
+    grid(out, panel.x, low, high, &y);
     let mut paces: Vec<f64> = points.iter().map(pace).collect();
     paces.sort_by(f64::total_cmp);
     paces.dedup();
     for one in paces {
         let label = if by_load { format!("{:.0} %", one * 100.0) } else { format!("{one:.1}") };
-        text(out, (x(one), TOP + HEIGHT + 16.0), "middle", &label);
+        text(out, x(one), TOP + HEIGHT + 16.0, "middle", &label);
     }
-    text(out, (panel.x, TOP - 8.0), "start", panel.name);
+    text(out, panel.x, TOP - 8.0, "start", panel.name);
     let below = if by_load { "arrivals, share of the capacity" } else { "requests a second" };
-    text(out, (panel.x + WIDTH / 2.0, TOP + HEIGHT + 34.0), "middle", below);
+    text(out, panel.x + WIDTH / 2.0, TOP + HEIGHT + 34.0, "middle", below);
     for (at, policy) in policies.iter().enumerate() {
         let mut own: Vec<&Point> = points.iter().filter(|point| point.policy == *policy).collect();
         own.sort_by(|a, b| pace(a).total_cmp(&pace(b)));
@@ -85,7 +85,7 @@ fn panel(out: &mut String, points: &[Point], policies: &[&str], panel: &Panel<'_
 }
 
 /// A line and a label for 1, 2 and 5 of each power of ten.
-fn grid(out: &mut String, left: f64, (low, high): (f64, f64), y: &dyn Fn(f64) -> f64) {
+fn grid(out: &mut String, left: f64, low: f64, high: f64, y: &dyn Fn(f64) -> f64) {
     let mut power = low;
     while power <= high {
         for part in [1.0, 2.0, 5.0] {
@@ -93,7 +93,7 @@ fn grid(out: &mut String, left: f64, (low, high): (f64, f64), y: &dyn Fn(f64) ->
             if ms.log10() <= high + 1e-9 {
                 let (at, right) = (y(ms), left + WIDTH);
                 write!(out, "<path class=\"g\" d=\"M{left:.1} {at:.1}H{right:.1}\"/>").ok();
-                text(out, (left - 6.0, at + 4.0), "end", &format!("{ms}"));
+                text(out, left - 6.0, at + 4.0, "end", &format!("{ms}"));
             }
         }
         power += 1.0;
@@ -111,7 +111,7 @@ fn line(out: &mut String, places: &[(f64, f64)], colour: &str) {
     write!(out, "<path fill=\"none\" stroke=\"{colour}\" stroke-width=\"2\" d=\"M{}\"/>", path.join("L")).ok();
 }
 
-fn text(out: &mut String, (x, y): (f64, f64), anchor: &str, words: &str) {
+fn text(out: &mut String, x: f64, y: f64, anchor: &str, words: &str) {
     write!(out, "<text x=\"{x:.1}\" y=\"{y:.1}\" text-anchor=\"{anchor}\">{}</text>", escaped(words)).ok();
 }
 

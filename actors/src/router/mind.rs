@@ -179,7 +179,7 @@ impl Mind {
         self.spreads.retain(|model, _| catalog.announced.contains(model));
         self.seen.retain(|model, _| catalog.announced.contains(model));
         let wish = |(model, spread): (&ModelId, &mut Spread)| {
-            (model.clone(), spread.look(self.rule, (catalog.parts_of(model), routers), now))
+            (model.clone(), spread.look(self.rule, catalog.parts_of(model), routers, now))
         };
         self.spreads.iter_mut().map(wish).collect()
     }
@@ -296,7 +296,7 @@ impl Mind {
         if (had_turn || nobody_waits)
             && (!request.best_effort || desk.has_spare_capacity(&question.ask(), now))
             && let Some(decision) =
-                dispatch::decide(desk, &*self.knowledge, (question.ask(), Duration::ZERO), overlaps, now)
+                dispatch::decide(desk, &*self.knowledge, question.ask(), Duration::ZERO, overlaps, now)
         {
             if is_new && request.best_effort {
                 seen.arrived(request.prompt_tokens);

@@ -68,7 +68,8 @@ pub trait Caches {
 pub fn decide(
     desk: &mut Desk,
     caches: &impl Caches,
-    (ask, waited): (Ask<'_>, Duration),
+    ask: Ask<'_>,
+    waited: Duration,
     overlaps: &[Overlap],
     now: Duration,
 ) -> Option<Decision> {
@@ -147,14 +148,14 @@ pub fn hand_out<T: Waits>(
             look_again(queue, desk, caches, now);
         }
         let Some(place) = queue.next(now) else { break };
-        if pass_over(queue, desk, (place, now), &mut passed) {
+        if pass_over(queue, desk, place, now, &mut passed) {
             continue;
         }
         let Some(entry) = queue.get(place) else { break };
         let ask = Ask { told: true, ..entry.payload.ask() };
         let waited = now.saturating_sub(entry.since);
         let overlaps = caches.overlaps(ask.hashes);
-        let Some(decision) = decide(desk, caches, (ask, waited), &overlaps, now) else {
+        let Some(decision) = decide(desk, caches, ask, waited, &overlaps, now) else {
             let tenant = entry.claim.tenant.clone();
             if passed.other(&tenant) {
                 queue.set_aside(place);
@@ -175,7 +176,8 @@ pub fn hand_out<T: Waits>(
 fn pass_over<T: Waits>(
     queue: &mut Queue<T>,
     desk: &mut Desk,
-    (place, now): (Place, Duration),
+    place: Place,
+    now: Duration,
     passed: &mut Passed,
 ) -> bool {
     let Some(entry) = queue.get(place) else { return false };

@@ -192,7 +192,7 @@ impl Receipts {
     }
 
     /// Adds that a request was asked to go on elsewhere.
-    pub(crate) fn shifted(&mut self, ticket: Ticket, to: WorkerId, (here_ms, there_ms): (f64, f64)) {
+    pub(crate) fn shifted(&mut self, ticket: Ticket, to: WorkerId, here_ms: f64, there_ms: f64) {
         if let Some(at) = self.place(ticket) {
             self.ring[at].shifted = Some((to, here_ms, there_ms));
         }

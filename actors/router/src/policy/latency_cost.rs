@@ -88,10 +88,10 @@ impl Terms {
 /// Time to the first token of a prompt on a worker by its own account alone, milliseconds.
 pub(crate) fn by_its_account(fleet: &Fleet, slot: Slot, missed: u32, answer: f64) -> f64 {
     let heard = &fleet.heard[slot];
-    let load = (heard.running + heard.waiting, heard.prefill_tokens, u64::from(heard.blocks_pinned));
+    let in_flight = heard.running + heard.waiting;
     let mut alone = Columns::default();
     alone.widen();
-    alone.refresh(0, fleet.rates[slot], fleet.places[slot], load);
+    alone.refresh(0, fleet.rates[slot], fleet.places[slot], in_flight, heard.prefill_tokens, u64::from(heard.blocks_pinned));
     let request = Request { answer: answer.max(1.0), harm: 0.0, later: 0.0, blocks: 0.0 };
     request.judge(alone.worker(0), f64::from(missed), 0.0).first_token()
 }

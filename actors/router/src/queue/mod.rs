@@ -162,7 +162,7 @@ impl<T> Queue<T> {
             Err(reason) => return Err((Refusal { reason, retry_after: self.retry_after(&claim) }, payload)),
         };
         let displaced = victim.and_then(|place| self.remove(place, now));
-        Ok((self.insert(claim, (held_back, payload), now), displaced))
+        Ok((self.insert(claim, held_back, payload, now), displaced))
     }
 
     /// Whose turn it is; parked ones have none.
@@ -311,7 +311,7 @@ impl<T> Queue<T> {
         oldest.map(|(_, place)| *place)
     }
 
-    fn insert(&mut self, claim: Claim, (held_back, payload): (HeldBack, T), now: Duration) -> Place {
+    fn insert(&mut self, claim: Claim, held_back: HeldBack, payload: T, now: Duration) -> Place {
         let place = Place(self.next);
         self.next += 1;
         let key = self.config.key(&claim, now);

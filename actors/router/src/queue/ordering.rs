@@ -80,9 +80,9 @@ impl<T> Queue<T> {
         let Some(entry) = self.entries.get(&turn) else { return Vec::new() };
         let passed = u64::try_from(self.config.passed().as_micros()).unwrap_or(u64::MAX);
         let front = (most * FRONT / (FRONT + MORE)).max(1);
-        let some = (front, most.saturating_sub(front));
+        let more = most.saturating_sub(front);
         let lane = self.lanes.get_mut(&class_of(&entry.claim));
-        lane.map(|lane| lane.looks(&entry.claim.tenant, turn, some, passed)).unwrap_or_default()
+        lane.map(|lane| lane.looks(&entry.claim.tenant, turn, front, more, passed)).unwrap_or_default()
     }
 
     /// What the caches held of a waiting request's prompt, if that was looked up lately.
@@ -106,7 +106,7 @@ impl<T> Queue<T> {
         if key != before {
             entry.key = key;
             if let Some(lane) = self.lanes.get_mut(&class_of(&entry.claim)) {
-                lane.rekey(&entry.claim, (before, key), place);
+                lane.rekey(&entry.claim, before, key, place);
             }
         }
     }

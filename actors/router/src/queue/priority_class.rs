@@ -51,7 +51,7 @@ impl Tenant {
     }
 
     /// See [`Lane::looks`].
-    fn looks(&mut self, turn: Place, (front, more): (usize, usize), span: u64) -> Vec<Place> {
+    fn looks(&mut self, turn: Place, front: usize, more: usize, span: u64) -> Vec<Place> {
         let Self { order, looked, .. } = self;
         // One whose turn is for its age is not the first.
         let Some(first) = order.first().copied().filter(|(_, place)| *place == turn) else { return Vec::new() };
@@ -192,14 +192,14 @@ impl Lane {
         &mut self,
         tenant: &Arc<str>,
         turn: Place,
-        (front, more): (usize, usize),
+        front: usize, more: usize,
         span: u64,
     ) -> Vec<Place> {
-        self.tenants.get_mut(tenant).map(|tenant| tenant.looks(turn, (front, more), span)).unwrap_or_default()
+        self.tenants.get_mut(tenant).map(|tenant| tenant.looks(turn, front, more, span)).unwrap_or_default()
     }
 
     /// One that waits and is not passed over has another key now.
-    pub(super) fn rekey(&mut self, claim: &Claim, (before, now): (u64, u64), place: Place) {
+    pub(super) fn rekey(&mut self, claim: &Claim, before: u64, now: u64, place: Place) {
         if let Some(tenant) = self.tenants.get_mut(&claim.tenant)
             && tenant.order.remove(&(before, place))
         {

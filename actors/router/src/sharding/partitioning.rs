@@ -46,7 +46,7 @@ impl Spread {
     }
 
     /// How many parts this shard wishes for, a power of two. `parts` are in force, `routers` are there to have them.
-    pub fn look(&mut self, rule: SpreadRule, (parts, routers): (u32, usize), now: Duration) -> u32 {
+    pub fn look(&mut self, rule: SpreadRule, parts: u32, routers: usize, now: Duration) -> u32 {
         let since = *self.since.get_or_insert(now);
         let passed = now.saturating_sub(since);
         if passed < WINDOW {
@@ -99,7 +99,7 @@ mod tests {
         fn new(shards: usize) -> Self {
             let mut shards: Vec<Spread> = std::iter::repeat_with(Spread::default).take(shards).collect();
             for shard in &mut shards {
-                assert_eq!(shard.look(RULE, (1, 1), Duration::ZERO), 1);
+                assert_eq!(shard.look(RULE, 1, 1, Duration::ZERO), 1);
             }
             Self { wishes: vec![1; shards.len()], shards, second: 0 }
         }
@@ -118,7 +118,7 @@ mod tests {
             self.second += 1;
             let now = Duration::from_secs(self.second);
             for (shard, wish) in self.shards.iter_mut().zip(&mut self.wishes) {
-                *wish = shard.look(RULE, (parts, routers), now);
+                *wish = shard.look(RULE, parts, routers, now);
             }
             self.parts()
         }

@@ -159,8 +159,7 @@ impl Columns {
 
     /// The least time in which a worker would compute what it lacks of a prompt, milliseconds, among those with so many blocks
     /// `left` for it; infinite when there is none. `prompt` are its tokens and those of a block.
-    pub(crate) fn least(&self, left: &[f64], hits: &[u32], prompt: (f64, f64)) -> f64 {
-        let (tokens, block) = prompt;
+    pub(crate) fn least(&self, left: &[f64], hits: &[u32], tokens: f64, block: f64) -> f64 {
         let of = |left: f64, hits: u32, prefill: f64| {
             // The last token is always computed, for what follows it.
             let missed = larger(tokens - f64::from(hits) * block, 1.0);
@@ -220,8 +219,7 @@ impl Columns {
     }
 
     /// Works a worker's entries out: `load` is its sequences in flight, prompt tokens queued and KV blocks taken.
-    pub(crate) fn refresh(&mut self, slot: Slot, rates: Rates, places: Places, load: (u32, u64, u64)) {
-        let (in_flight, queued, taken) = load;
+    pub(crate) fn refresh(&mut self, slot: Slot, rates: Rates, places: Places, in_flight: u32, queued: u64, taken: u64) {
         self.in_flight_total = self.in_flight_total - u64::from(self.in_flight[slot]) + u64::from(in_flight);
         self.in_flight[slot] = in_flight;
         let bound = places.sequences.saturating_add(places.waiting);

@@ -97,7 +97,8 @@ impl Gate {
     pub(crate) fn keep_open(
         &self,
         ask: &Ask<'_>,
-        (fleet, hits): (&Fleet, &[u32]),
+        fleet: &Fleet,
+        hits: &[u32],
         now: Duration,
         eligible: &mut Vec<Slot>,
     ) {
@@ -125,7 +126,7 @@ impl Gate {
 
     /// KV blocks that each of `eligible` would take for such a request, into its place in `left`: any number of one that is asked in any
     /// case, less than none where it would not be taken. Nobody takes anything while all are taken.
-    pub(crate) fn left(&self, ask: &Ask<'_>, (fleet, eligible): (&Fleet, &[Slot]), now: Duration, left: &mut Vec<f64>) {
+    pub(crate) fn left(&self, ask: &Ask<'_>, fleet: &Fleet, eligible: &[Slot], now: Duration, left: &mut Vec<f64>) {
         left.clear();
         left.resize(fleet.width(), -1.0);
         if fleet.rooms().is_some() && !self.any_open(fleet, eligible, now) {

@@ -230,7 +230,7 @@ impl Fleet {
         // After a restart of the shard the book is short; a worker that reports late is short itself.
         let in_flight = (heard.running + heard.waiting + self.unreported[slot]).max(self.sequences[slot]);
         let (queued, taken) = (self.queued_tokens(slot), self.blocks(slot));
-        self.columns.refresh(slot, self.rates[slot], self.places[slot], (in_flight, queued, taken));
+        self.columns.refresh(slot, self.rates[slot], self.places[slot], in_flight, queued, taken);
         let (left, open) = self.rooms.map_or((u64::MAX, true), |(rooms, block_tokens)| {
             (rooms.blocks_left(self, slot, block_tokens), rooms.open(self, slot, block_tokens))
         });

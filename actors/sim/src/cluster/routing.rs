@@ -155,7 +155,7 @@ impl Cluster<'_> {
         let began = Instant::now();
         let known = Known(&self.index);
         let overlaps = known.overlaps(&waiter.hashes);
-        let decision = dispatch::decide(desk, &known, (waiter.ask(), Duration::ZERO), &overlaps, self.now);
+        let decision = dispatch::decide(desk, &known, waiter.ask(), Duration::ZERO, &overlaps, self.now);
         self.run.deciding += began.elapsed();
         let Some(decision) = decision else { return false };
         self.granted(request, at, &decision);

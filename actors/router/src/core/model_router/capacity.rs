@@ -75,7 +75,7 @@ impl Desk {
     pub fn takers(&mut self, ask: &Ask<'_>, now: Duration) -> Takers {
         self.list_allowed(ask, 0, now);
         let mut takers = Takers::default();
-        self.gate.left(ask, (&self.fleet, &self.eligible), now, &mut takers.left);
+        self.gate.left(ask, &self.fleet, &self.eligible, now, &mut takers.left);
         if self.fleet.has_specialists() {
             let decodes = |slot: Slot| self.fleet.places[slot].role.decodes();
             let of = |(slot, left): (Slot, &f64)| if decodes(slot) { *left } else { -1.0 };
@@ -142,7 +142,7 @@ impl Desk {
 fn least(question: &Question<'_>, left: &[f64]) -> Option<f64> {
     let Question { ask, fleet, hits, below, .. } = question;
     let (tokens, block) = (f64::from(ask.prompt_tokens), f64::from(ask.block_tokens));
-    let computed = fleet.columns.least(left, hits, (tokens, block));
+    let computed = fleet.columns.least(left, hits, tokens, block);
     // Loading only ever saves, so the few that would load something are looked at besides.
     let loads = |(slot, below): (Slot, &Below)| {
         let fits = below.any() && f64::from(question.missed_tokens(slot)) <= left.get(slot)? * block;

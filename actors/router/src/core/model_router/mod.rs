@@ -197,7 +197,7 @@ impl Desk {
         let choice = self.policy.choose(&question, &self.eligible, &mut self.scratch);
         let joint = choice.map(|choice| self.join(&ask, choice, draw));
         let decision = choice.zip(joint).and_then(|(choice, (slot, source))| {
-            self.write_down(&ask, choice, source.is_some(), (now, draw));
+            self.write_down(&ask, choice, source.is_some(), now, draw);
             self.reserve(&ask, Choice { slot, ..choice }, source, now)
         });
         if let Some(Decision { ticket, worker, source: Some(source), .. }) = &decision {
@@ -274,7 +274,7 @@ impl Desk {
         }
         self.list_allowed(ask, draw, now);
         let Self { fleet, hits, gate, eligible, .. } = self;
-        gate.keep_open(ask, (fleet, hits), now, eligible);
+        gate.keep_open(ask, fleet, hits, now, eligible);
         let decodes = |slot: &Slot| fleet.places[*slot].role.decodes();
         if fleet.has_specialists() && eligible.iter().any(decodes) {
             eligible.retain(decodes);
@@ -377,7 +377,7 @@ impl Desk {
     }
 
     /// Writes down the chosen one and the next cheapest, term by term, before the request is counted anywhere.
-    fn write_down(&mut self, ask: &Ask<'_>, choice: Choice, fed: bool, (now, draw): (Duration, u64)) {
+    fn write_down(&mut self, ask: &Ask<'_>, choice: Choice, fed: bool, now: Duration, draw: u64) {
         let Self { fleet, hits, below, policy, scratch, shown, receipts, oracle, gate, .. } = self;
         let question = Question { ask, fleet, hits, below, draw };
         scratch.cheapest(CANDIDATES_MAX, shown);

@@ -153,7 +153,7 @@ impl Desk {
             held.stays = false;
         }
         if let Some((worker, _)) = self.fleet.life(shift.to) {
-            self.receipts.shifted(ticket, worker.clone(), (shift.from_ms, shift.to_ms));
+            self.receipts.shifted(ticket, worker.clone(), shift.from_ms, shift.to_ms);
         }
         Some((ticket, shift))
     }
@@ -238,12 +238,12 @@ impl Desk {
         // The prompt counts where it is computed; its blocks where they stay.
         let partner = source.filter(|source| source.compute);
         let tokens = if partner.is_some() { 1 } else { tokens };
-        let ticket = self.count(ask.request, slot, (sequences, tokens, blocks), now);
+        let ticket = self.count(ask.request, slot, sequences, tokens, blocks, now);
         self.fleet.give(slot, tokens, ask.answer_expected * f64::from(sequences), now);
         let partner = partner.map(|source| {
             let load = missing(ask, self.hits[source.slot]);
             self.fleet.give(source.slot, load.0, 0.0, now);
-            self.count(ask.request, source.slot, (1, load.0, load.1), now)
+            self.count(ask.request, source.slot, 1, load.0, load.1, now)
         });
         if let Some(held) = self.held.get_mut(&ticket) {
             held.partner = partner;
@@ -268,8 +268,7 @@ impl Desk {
     }
 
     /// Counts sequences, prompt tokens and blocks at a worker until the ticket is released.
-    fn count(&mut self, request: RequestId, slot: Slot, load: (u32, u64, u64), now: Duration) -> Ticket {
-        let (sequences, tokens, blocks) = load;
+    fn count(&mut self, request: RequestId, slot: Slot, sequences: u32, tokens: u64, blocks: u64, now: Duration) -> Ticket {
         self.decisions += 1;
         self.fleet.chosen[slot] = self.decisions;
         let ticket = Ticket(self.decisions);
