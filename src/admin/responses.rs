@@ -316,7 +316,8 @@ mod tests {
     use starling_protocol::model::Capabilities;
     use starling_protocol::model::EngineLimits;
     use starling_protocol::model::ModelCard;
-    use starling_router::catalog::Card;
+    use starling_actors::catalog::builder::Card;
+    use starling_actors::catalog::builder::build_catalog;
 
     use super::*;
 
@@ -349,7 +350,7 @@ mod tests {
     }
 
     fn rows_with_card(card: &Card) -> Vec<InstanceRow> {
-        instance_rows(&snapshot(), &Catalog::read(&snapshot(), |_| card.clone()))
+        instance_rows(&snapshot(), &build_catalog(&snapshot(), |_| card.clone()))
     }
 
     #[test]

@@ -2,35 +2,24 @@
 //!
 //! Called by the client, the indexer and the router shard, so that what is listed, what is indexed and what is
 //! routed are one and the same. A worker counts when it is routable by the directory's one rule
-//! ([`NodeView::routable`]) and its card is here. Workers are grouped by model version. Never: loads, which are not in the directory.
+//! and its card is here. Workers are grouped by model version. Never: loads, which are not in the directory.
 
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use starling_cluster::blobs::BlobDigest;
-use starling_cluster::discovery::Instance;
-use starling_cluster::discovery::InstanceKind;
-use starling_cluster::discovery::Lifecycle;
-use starling_cluster::discovery::NodeState;
-use starling_cluster::discovery::NodeView;
-use starling_cluster::discovery::Routable;
-use starling_cluster::discovery::Snapshot;
 use starling_ids::Incarnation;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
-use starling_protocol::model::Capabilities;
 use starling_protocol::model::EngineLimits;
 use starling_protocol::model::ModelCard;
 use starling_protocol::model::ModelVersion;
 
-use crate::sharding::partitioning::PARTS_MAX;
 use starling_protocol::constraints::ADAPTER;
 use starling_protocol::constraints::Labels;
 use starling_protocol::constraints::Wishes;
 use starling_protocol::disagg::Role;
-use starling_protocol::endpoints;
 use starling_protocol::model::ServedModel;
 use starling_protocol::model::VersionedModel;
 
@@ -43,6 +32,9 @@ pub const MODEL_VERSION: &str = "model-version";
 /// A router's label of this beginning, and a model's name after it, tells over how many slots that one's decisions should be
 /// spread.
 pub const PARTS: &str = "parts.";
+
+/// The SHA-256 digest that addresses a blob in the cluster's blob store.
+pub type Sha256Digest = [u8; 32];
 
 /// A worker that can be asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,7 +67,7 @@ pub struct CatalogModel {
     /// The card shared by all workers of this version.
     pub card: ModelCard,
     /// The blob with its tokenizer, as the first worker names it; all hold the same text under the card's digest.
-    pub bundle: Option<BlobDigest>,
+    pub bundle: Option<Sha256Digest>,
     /// Sorted by id, at least one.
     pub workers: Vec<CatalogWorker>,
 }
@@ -125,52 +117,10 @@ pub struct Catalog {
     /// Records of members have not come yet, and no model is known so far.
     pub blank: bool,
     /// Cards of serving workers that are not here yet; their workers are left out until they are.
-    pub missing: BTreeSet<BlobDigest>,
-}
-
-/// What is known of a card.
-#[derive(Debug, Clone)]
-pub enum Card {
-    /// Not here yet.
-    Missing,
-    /// What a worker can do.
-    Known(Arc<Capabilities>),
-    /// Bytes that are no card to this release.
-    Unreadable,
+    pub missing: BTreeSet<Sha256Digest>,
 }
 
 impl Catalog {
-    /// Reads the directory; `cards` gives what is known of a worker's card.
-    #[must_use]
-    pub fn read(snapshot: &Snapshot, cards: impl Fn(BlobDigest) -> Card) -> Self {
-        let mut catalog = Self::default();
-        for (view, instance, routable) in snapshot.routable(InstanceKind::Worker) {
-            catalog.add_worker(view, instance, routable, &cards);
-        }
-        let named = snapshot.instances(InstanceKind::Worker).filter_map(|(_, instance)| instance.model.clone());
-        catalog.announced = named.collect();
-        let cut = snapshot.instances(InstanceKind::Worker).filter(|(view, instance)| {
-            instance.lifecycle == Lifecycle::Serving && (view.state == NodeState::Unreachable || view.record.partial)
-        });
-        catalog.awaited.extend(cut.filter_map(|(_, instance)| instance.model.clone()));
-        let unreachable = snapshot.instances(InstanceKind::Worker).filter(|(view, instance)| {
-            instance.lifecycle == Lifecycle::Serving && view.state == NodeState::Unreachable
-        });
-        catalog.cut_off.extend(unreachable.filter_map(|(view, instance)| {
-            let index = endpoints::worker_index(&instance.endpoint)?;
-            Some((WorkerId { node: view.record.node.clone(), index }, view.record.incarnation))
-        }));
-        let unread = snapshot.nodes.iter().any(|view| view.record.version == 0);
-        catalog.blank = unread && catalog.announced.is_empty();
-        for (view, instance, routable) in snapshot.routable(InstanceKind::Router) {
-            catalog.add_parts(instance);
-            let suspect = routable == Routable::LastResort;
-            let list = if suspect { &mut catalog.routers_suspect } else { &mut catalog.routers };
-            list.push(view.record.node.clone());
-        }
-        catalog
-    }
-
     /// Every worker with its model's card.
     pub fn workers(&self) -> impl Iterator<Item = (&ModelCard, &CatalogWorker)> {
         self.models.values().flat_map(|model| model.workers.iter().map(move |worker| (&model.card, worker)))
@@ -213,70 +163,9 @@ impl Catalog {
         self.parts.get(model).copied().unwrap_or(1)
     }
 
-    /// What a router wishes for hot models: the highest wish of all is in force.
-    fn add_parts(&mut self, router: &Instance) {
-        for (key, value) in &router.labels {
-            let Some(model) = key.strip_prefix(PARTS).and_then(|name| ModelId::new(name).ok()) else { continue };
-            let wish = value.parse().unwrap_or(1).clamp(1, PARTS_MAX);
-            if wish > 1 {
-                let parts = self.parts.entry(model).or_insert(1);
-                *parts = wish.max(*parts);
-            }
-        }
-    }
-
     /// Whether a model cannot be asked for now, but in a moment: a request for it should wait for that moment.
     #[must_use]
     pub fn may_come(&self, model: &ModelId) -> bool {
         !self.serves(model) && (self.blank || self.awaited.contains(model))
     }
-
-    fn add_worker(
-        &mut self,
-        view: &NodeView,
-        instance: &Instance,
-        routable: Routable,
-        cards: impl Fn(BlobDigest) -> Card,
-    ) {
-        let Some(index) = endpoints::worker_index(&instance.endpoint) else { return };
-        let id = WorkerId { node: view.record.node.clone(), index };
-        // Only the vital part of its record has come: the rest is on its way.
-        let Some(digest) = instance.card.filter(|_| !view.record.partial) else { return };
-        let capabilities = match cards(digest) {
-            Card::Known(capabilities) => capabilities,
-            Card::Missing => {
-                self.missing.insert(digest);
-                self.awaited.extend(instance.model.clone());
-                return;
-            }
-            Card::Unreadable => {
-                self.refused
-                    .push((id, "unreadable model card; run the same Starling release on every node".to_owned()));
-                return;
-            }
-        };
-        let worker = CatalogWorker {
-            id,
-            incarnation: view.record.incarnation,
-            limits: capabilities.limits.clone(),
-            // A word of a newer release is no reason to leave a worker out.
-            role: instance.labels.get("role").and_then(|role| role.parse().ok()).unwrap_or_default(),
-            suspect: routable == Routable::LastResort,
-            labels: Arc::new(labels(view, instance)),
-        };
-        let card = &capabilities.card;
-        let empty = || CatalogModel { card: card.clone(), bundle: None, workers: Vec::new() };
-        let model = self.models.entry(VersionedModel::of(card)).or_insert_with(empty);
-        model.bundle = model.bundle.or(instance.bundle);
-        model.workers.push(worker);
-    }
 }
-
-/// Labels of the node, and over them those of the instance but the epoch, which is another one after every restart.
-fn labels(view: &NodeView, instance: &Instance) -> Labels {
-    let own = instance.labels.iter().filter(|(key, _)| *key != "epoch");
-    view.record.labels.iter().chain(own).map(|(key, value)| (key.clone(), value.clone())).collect()
-}
-
-#[cfg(test)]
-mod tests;

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use tokio::time::timeout_at;
 
 use super::model_cards::Cards;
+use super::builder::build_catalog;
 use starling_router::catalog::Catalog;
 use starling_router::recent_models::RecentModels;
 
@@ -88,8 +89,8 @@ impl View {
             return read.catalog.clone();
         }
         let blobs = self.mesh.blobs();
-        let catalog = Arc::new(Catalog::read(&snapshot, |digest| self.cards.get(&blobs, digest)));
-        catalog.missing.iter().for_each(|digest| self.fetch(*digest));
+        let catalog = Arc::new(build_catalog(&snapshot, |digest| self.cards.get(&blobs, digest)));
+        catalog.missing.iter().for_each(|digest| self.fetch(BlobDigest(*digest)));
         // Recorded before the new catalog is visible, so that a departing model is never briefly unknown.
         if let Some(previous) = self.read.load().as_ref() {
             for model in previous.catalog.announced.difference(&catalog.announced) {

@@ -3,6 +3,7 @@
 //! Workers register their endpoints in the directory and publish a model card as a content-addressed blob. Every
 //! node joins the two into a cached catalog for routing.
 
+pub mod builder;
 pub mod cache;
 pub(crate) mod model_cards;
 pub(crate) mod registration;

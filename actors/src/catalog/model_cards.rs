@@ -13,7 +13,7 @@ use starling_cluster::blobs::BlobDigest;
 use starling_cluster::blobs::Blobs;
 use starling_cluster::mesh::Mesh;
 
-use starling_router::catalog::Card;
+use super::builder::Card;
 
 /// Decoded cards kept; beyond it all are read anew from the blobs, which keep the bytes.
 const KEPT_MAX: usize = 4_096;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::catalog::cache::REACH_WAIT;
 use crate::catalog::cache::View;
 use starling_protocol::generate::GenerateError;
+use starling_cluster::blobs::BlobDigest;
 use starling_router::catalog::CatalogModel;
 
 /// Bundles kept.
@@ -57,7 +58,7 @@ async fn fetch(view: &Arc<View>, card: &ModelCard) -> Result<Arc<TokenizerBundle
     view.reach(&card.id, Instant::now() + REACH_WAIT).await;
     let catalog = view.catalog();
     let holds = |model: &&CatalogModel| model.card.bundle_digest == card.bundle_digest;
-    let blob = catalog.models.values().filter(holds).find_map(|model| model.bundle);
+    let blob = catalog.models.values().filter(holds).find_map(|model| model.bundle).map(BlobDigest);
     let blob = blob.ok_or_else(|| unavailable(&"no node serves it"))?;
     let bytes = view.mesh().blobs().get(blob, FETCH_MAX).await.map_err(|error| unavailable(&error))?;
     let bundle: TokenizerBundle = rmp_serde::from_slice(&bytes).map_err(|error| unavailable(&error))?;

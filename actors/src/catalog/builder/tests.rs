@@ -4,6 +4,11 @@ use starling_cluster::discovery::Lifecycle;
 use starling_cluster::discovery::NodeRecord;
 use starling_cluster::discovery::NodeState;
 use starling_kv::hash::HashSeed;
+use starling_ids::Incarnation;
+use starling_ids::NodeId;
+use starling_protocol::constraints::Wishes;
+use starling_protocol::model::EngineLimits;
+use starling_protocol::model::ModelCard;
 
 use super::*;
 
@@ -43,7 +48,7 @@ fn digest(capabilities: &Capabilities) -> BlobDigest {
 
 /// The catalog of somebody who has fetched these cards.
 fn read(nodes: Vec<NodeView>, cards: &[&Capabilities]) -> Catalog {
-    Catalog::read(&Snapshot { nodes }, |wanted| match cards.iter().find(|card| digest(card) == wanted) {
+    build_catalog(&Snapshot { nodes }, |wanted| match cards.iter().find(|card| digest(card) == wanted) {
         Some(card) => Card::Known(Arc::new((*card).clone())),
         None if wanted == BlobDigest([9; 32]) => Card::Unreadable,
         None => Card::Missing,
@@ -137,7 +142,7 @@ fn a_worker_whose_card_is_on_its_way_waits_for_it_and_is_not_refused() {
     let serving = || node("a", NodeState::Alive, vec![worker(0, Lifecycle::Serving, &caps)]);
     let catalog = read(vec![serving()], &[]);
     assert!(catalog.models.is_empty() && catalog.refused.is_empty());
-    assert_eq!(catalog.missing.into_iter().collect::<Vec<_>>(), [digest(&caps)]);
+    assert_eq!(catalog.missing.into_iter().collect::<Vec<_>>(), [digest(&caps).0]);
     let mut vital = NodeRecord::clone(&serving().record);
     (vital.partial, vital.instances[0].card) = (true, None);
     let view = NodeView { record: Arc::new(vital), state: NodeState::Alive };
