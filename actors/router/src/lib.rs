@@ -5,6 +5,7 @@
 //! each; [`breaker`] keeps those away that fail, [`queue`] says who goes next when all are taken. [`rates`] are how fast they are, [`below`]
 //! how fast their own slower tiers, [`receipt`] remembers why.
 
+pub mod stats;
 pub mod sharding;
 pub mod explain;
 pub mod workers;

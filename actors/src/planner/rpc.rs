@@ -21,7 +21,7 @@ use starling_ids::WorkerId;
 
 use super::PlannerShared;
 use super::policy::Raw;
-use super::policy::SeenAll;
+use starling_router::stats::traffic::SeenAll;
 use super::policy::WorkerSeen;
 use starling_protocol::disagg::Role;
 use starling_protocol::endpoints;

@@ -48,7 +48,7 @@ use tokio::sync::Notify;
 use crate::catalog::registration::announce;
 use crate::catalog::registration::withdraw;
 use crate::indexer::handle::Knowledge;
-use crate::planner::policy::SeenAll;
+use starling_router::stats::traffic::SeenAll;
 use crate::handle_slot::Seat;
 use crate::handle_slot::Seated;
 use crate::catalog::cache::View;

@@ -10,10 +10,8 @@ pub mod capacity;
 pub mod replica_estimate;
 pub mod load_predictor;
 pub mod config;
-pub mod seen;
 #[cfg(test)]
 mod tests;
-pub mod times;
 pub mod observation;
 pub mod decision;
 
@@ -21,8 +19,8 @@ pub use autoscaler::Plan;
 pub use capacity::Fleet;
 pub use config::Mode;
 pub use config::Rules;
-pub use seen::Seen;
-pub use seen::SeenAll;
+pub use starling_router::stats::traffic::Seen;
+pub use starling_router::stats::traffic::SeenAll;
 pub use observation::Baseline;
 pub use observation::Observation;
 pub use observation::Raw;

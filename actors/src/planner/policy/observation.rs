@@ -9,7 +9,7 @@ use starling_ids::Incarnation;
 use starling_ids::NodeId;
 use starling_ids::WorkerId;
 
-use super::seen::Seen;
+use starling_router::stats::traffic::Seen;
 use starling_protocol::disagg::Role;
 use starling_protocol::load::Rates;
 

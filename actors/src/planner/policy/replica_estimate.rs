@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::capacity::Fleet;
 use super::capacity::Sides;
 use super::config::Rules;
-use super::times::Times;
+use starling_router::stats::latency_histogram::Times;
 use super::observation::Observation;
 use super::observation::WorkerSeen;
 use starling_protocol::load::Rates;

@@ -12,7 +12,7 @@ use crate::planner::policy::Action;
 use crate::planner::policy::Decision;
 use crate::planner::policy::Fleet;
 use crate::planner::policy::Observation;
-use crate::planner::policy::Seen;
+use starling_router::stats::traffic::Seen;
 use crate::planner::policy::WorkerSeen;
 use starling_protocol::disagg::Role;
 

@@ -15,7 +15,7 @@ use crate::planner::policy::Mode;
 use crate::planner::policy::Plan;
 use crate::planner::policy::Raw;
 use crate::planner::policy::Rules;
-use crate::planner::policy::Seen;
+use starling_router::stats::traffic::Seen;
 use starling_protocol::disagg::Role;
 
 const BUSY: Load = Load { rate: 30.0, prompt: 500.0, answer: 50.0 };

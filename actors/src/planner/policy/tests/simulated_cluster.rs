@@ -13,7 +13,7 @@ use crate::planner::policy::Observation;
 use crate::planner::policy::Outlook;
 use crate::planner::policy::Plan;
 use crate::planner::policy::Rules;
-use crate::planner::policy::Seen;
+use starling_router::stats::traffic::Seen;
 use crate::planner::policy::WorkerSeen;
 use starling_protocol::disagg::Role;
 use starling_protocol::load::Rates;

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use serde::Serialize;
 use starling_ids::ModelId;
 
-use super::times::Times;
+use super::latency_histogram::Times;
 use starling_protocol::decision::Outcome;
 
 /// All that one router has seen.

@@ -1,0 +1,4 @@
+//! Per-model traffic statistics that the planner uses for autoscaling.
+
+pub mod latency_histogram;
+pub mod traffic;
