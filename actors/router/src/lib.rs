@@ -1,9 +1,8 @@
-//! What a router shard thinks, without I/O and without a clock.
+//! KV-aware request routing, without I/O or clocks.
 //!
-//! Read in the order of a decision: [`catalog`] says which workers there are, [`slots`] who decides, [`desks`] keeps one
-//! [`desk`] a model, which knows its workers in the columns of a [`fleet`] and asks a [`policy`] what the request would cost on
-//! each; [`breaker`] keeps those away that fail, [`queue`] says who goes next when all are taken. [`rates`] are how fast they are, [`below`]
-//! how fast their own slower tiers, [`receipt`] remembers why.
+//! Start at [`core::RouterCore`], the state machine of one router shard. It tracks the [`workers`] listed in the
+//! [`catalog`], selects one with a [`policy`], plans remote prefill in [`disagg`], and holds requests in a [`queue`]
+//! while all workers are saturated. [`explain`] records each decision and [`sharding`] assigns requests to shards.
 
 pub mod stats;
 pub mod sharding;

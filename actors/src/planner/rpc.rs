@@ -43,7 +43,7 @@ pub(super) fn serve(shared: &Arc<PlannerShared>) {
     let own = shared.clone();
     traffic_endpoint(&mesh).serve_unlisted(move |()| {
         let shard = own.shard.clone();
-        async move { shard.seen().ok_or_else(|| Fault::new(FaultKind::Unavailable, "the router shard is starting")) }
+        async move { shard.seen().await.ok_or_else(|| Fault::new(FaultKind::Unavailable, "the router shard is starting")) }
     });
     let own = shared.clone();
     let rows = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {

@@ -2,32 +2,29 @@
 //!
 //! A shard whose node joins others says that it is warming until it has the inventory of every worker that can be asked;
 //! meanwhile clients go on asking the shards before it, which know all that. One that drains is left at once and still answers.
-//! Called by the shard actor, one task a life. Bounds: [`WARM_MAX`] of warming; a label for each model that was ever hot.
+//! Called by the shard actor. Bounds: [`WARM_MAX`] of warming; a label for each model that was ever hot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::Mutex;
 use std::sync::MutexGuard;
 use std::sync::PoisonError;
-use std::sync::Weak;
 use std::time::Duration;
 
 use starling_cluster::discovery::Lifecycle;
-use starling_cluster::supervision::StateLock;
 use starling_ids::ModelId;
 use starling_ids::NodeId;
 
-use super::Mind;
-use super::ShardShared;
+use crate::catalog::cache::View;
+use crate::indexer::handle::Knowledge;
 use starling_router::catalog::Catalog;
 use starling_router::catalog::PARTS;
-use starling_router::sharding::partitioning::WINDOW;
 
 /// How long a shard waits for what it does not know yet.
-const WARM_MAX: Duration = Duration::from_secs(5);
+pub(super) const WARM_MAX: Duration = Duration::from_secs(5);
 
 /// Between two looks while it does.
-const WARM_LOOK: Duration = Duration::from_millis(20);
+pub(super) const WARM_LOOK: Duration = Duration::from_millis(20);
 
 /// What a shard says of itself; outlives its restarts.
 #[derive(Debug, Default)]
@@ -58,16 +55,16 @@ impl Standing {
         (lifecycle, labels.collect())
     }
 
-    fn warm(&self) {
+    pub(super) fn warm(&self) {
         self.lock().warm = true;
     }
 
-    fn is_warm(&self) -> bool {
+    pub(super) fn is_warm(&self) -> bool {
         self.lock().warm
     }
 
     /// Takes wishes over; true when one of them is another one than before.
-    fn wish(&self, wishes: Vec<(ModelId, u32)>) -> bool {
+    pub(super) fn wish(&self, wishes: Vec<(ModelId, u32)>) -> bool {
         let mut inner = self.lock();
         let mut changed = false;
         for (model, parts) in wishes {
@@ -83,42 +80,11 @@ impl Standing {
     }
 }
 
-/// Publishes the shard's entry, and again when something about it changes. Ends with the shard's life.
-pub(super) async fn keep(mind: Weak<StateLock<Mind>>, shared: Arc<ShardShared>) {
-    if !shared.standing.is_warm() {
-        shared.publish();
-        warm(&shared).await;
-        shared.standing.warm();
-    }
-    shared.publish();
-    loop {
-        tokio::time::sleep(WINDOW).await;
-        let Some(mind) = mind.upgrade() else { return };
-        let catalog = shared.view.catalog();
-        let Some(wishes) = mind.lock().map(|mut mind| mind.wishes(&catalog)) else { return };
-        drop(mind);
-        if shared.standing.wish(wishes) {
-            shared.publish();
-        }
-    }
-}
-
-/// Waits until this shard may take over.
-async fn warm(shared: &ShardShared) {
-    let ready = async {
-        loop {
-            let catalog = shared.view.catalog();
-            let alone = shared.view.mesh().snapshot().nodes.len() < 2;
-            let whole = || shared.knowledge.covers(sound(&catalog));
-            if takes_over(&catalog, shared.view.mesh().node(), shared.rules.joins && alone, whole) {
-                return;
-            }
-            tokio::time::sleep(WARM_LOOK).await;
-        }
-    };
-    if tokio::time::timeout(WARM_MAX, ready).await.is_err() {
-        tracing::info!("the shard takes slots before it has heard every worker");
-    }
+/// Returns whether the shard knows the cluster well enough to own slots. `joins` is set if the node expects peers.
+pub(super) fn is_ready(view: &Arc<View>, index: &Knowledge, joins: bool) -> bool {
+    let catalog = view.catalog();
+    let is_isolated = joins && view.mesh().snapshot().nodes.len() < 2;
+    takes_over(&catalog, view.mesh().node(), is_isolated, || index.covers(sound(&catalog)))
 }
 
 /// Workers whose inventory can be expected.

@@ -79,6 +79,12 @@ impl<M: Message> Handle<M> {
         Self { inner: Arc::new(Inner { slot: ArcSwapOption::empty(), stats: Arc::new(ActorStats::default()) }) }
     }
 
+    /// Returns a handle that stays bound to `actor` instead of following restarts. It shares this handle's statistics.
+    #[must_use]
+    pub fn pinned_to(&self, actor: ActorRef<M>) -> Self {
+        Self { inner: Arc::new(Inner { slot: ArcSwapOption::from_pointee(actor), stats: self.inner.stats.clone() }) }
+    }
+
     /// Sends a message without waiting. An `Ok` says that it is in the mailbox of a living actor.
     pub fn cast(&self, message: M) -> Result<(), Unavailable> {
         let slot = self.inner.slot.load();

@@ -50,8 +50,6 @@ const REMEMBERS: usize = 64;
 pub trait Waits {
     /// What it asks for.
     fn ask(&self) -> Ask<'_>;
-    /// Nobody waits for the answer any more.
-    fn is_gone(&self) -> bool;
 }
 
 /// What is known of the workers' caches.
@@ -172,7 +170,7 @@ pub fn hand_out<T: Waits>(
     gone
 }
 
-/// Passes over one whose turn it is, when it left, or wishes for workers that are taken, or its tenant was set aside.
+/// Passes over one whose turn it is, when it wishes for workers that are taken, or its tenant was set aside.
 fn pass_over<T: Waits>(
     queue: &mut Queue<T>,
     desk: &mut Desk,
@@ -181,10 +179,6 @@ fn pass_over<T: Waits>(
     passed: &mut Passed,
 ) -> bool {
     let Some(entry) = queue.get(place) else { return false };
-    if entry.payload.is_gone() {
-        queue.remove(place, now);
-        return true;
-    }
     let tenant = entry.claim.tenant.clone();
     // Set aside in another class, or its turn is for its age.
     if passed.of(&tenant).1 >= PASSED_MAX {

@@ -6,7 +6,6 @@
 use std::collections::HashMap;
 use std::collections::HashSet;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::Incarnation;
@@ -34,14 +33,13 @@ const MAX_RETIRED_VERSIONS: usize = 64;
 
 /// See the module.
 #[derive(Debug)]
-pub struct Desks {
+pub(super) struct Desks {
     policy: PolicyConfig,
     seed: u64,
     rooms: Option<Rooms>,
     desks: HashMap<VersionedModel, Desk>,
     model_of: HashMap<WorkerId, VersionedModel>,
     suspects: HashSet<WorkerId>,
-    read: Option<Arc<Catalog>>,
     /// Versions without workers, oldest first.
     retired: VecDeque<VersionedModel>,
 }
@@ -51,26 +49,26 @@ impl Desks {
     ///
     /// # Errors
     /// When the policy cannot be composed.
-    pub fn new(policy: PolicyConfig, seed: u64) -> Result<Self, PolicyError> {
+    pub(super) fn new(policy: PolicyConfig, seed: u64) -> Result<Self, PolicyError> {
         policy.build()?;
         let (desks, model_of, suspects) = (HashMap::new(), HashMap::new(), HashSet::new());
-        Ok(Self { policy, seed, rooms: None, desks, model_of, suspects, read: None, retired: VecDeque::new() })
+        Ok(Self { policy, seed, rooms: None, desks, model_of, suspects, retired: VecDeque::new() })
     }
 
     /// Desks made from now on decide nothing while every worker of theirs is taken by these bounds.
     #[must_use]
-    pub fn with_rooms(mut self, rooms: Rooms) -> Self {
+    pub(super) fn with_rooms(mut self, rooms: Rooms) -> Self {
         self.rooms = Some(rooms);
         self
     }
 
     /// The desk of a model.
-    pub fn desk(&mut self, model: &VersionedModel) -> Option<&mut Desk> {
+    pub(super) fn desk(&mut self, model: &VersionedModel) -> Option<&mut Desk> {
         self.desks.get_mut(model)
     }
 
     /// Running requests that should go on at another worker now: one of each model at most.
-    pub fn rebalance(&mut self, now: Duration) -> Vec<(VersionedModel, Ticket, Shift)> {
+    pub(super) fn rebalance(&mut self, now: Duration) -> Vec<(VersionedModel, Ticket, Shift)> {
         let one = |(model, desk): (&VersionedModel, &mut Desk)| {
             desk.rebalance(now).map(|(ticket, shift)| (model.clone(), ticket, shift))
         };
@@ -79,25 +77,25 @@ impl Desks {
 
     /// Reservations held.
     #[must_use]
-    pub fn reservations(&self) -> usize {
+    pub(super) fn reservations(&self) -> usize {
         self.desks.values().map(Desk::reservations).sum()
     }
 
     /// Workers whose breaker is not closed.
     #[must_use]
-    pub fn cut_off(&self, now: Duration) -> usize {
+    pub(super) fn cut_off(&self, now: Duration) -> usize {
         self.desks.values().map(|desk| desk.cut_off(now).count()).sum()
     }
 
     /// The last decisions about a request.
     #[must_use]
-    pub fn explain(&self, request: RequestId) -> Vec<Receipt> {
+    pub(super) fn explain(&self, request: RequestId) -> Vec<Receipt> {
         self.desks.values().flat_map(|desk| desk.explain(request)).collect()
     }
 
     /// The newest `count` decisions of all models, newest first, each with its chosen candidate alone.
     #[must_use]
-    pub fn newest(&self, count: usize) -> Vec<(ModelId, Receipt)> {
+    pub(super) fn newest(&self, count: usize) -> Vec<(ModelId, Receipt)> {
         let of = |(model, desk): (&VersionedModel, &Desk)| {
             desk.newest().take(count).map(|one| (model.name.clone(), one)).collect()
         };
@@ -107,12 +105,8 @@ impl Desks {
         all
     }
 
-    /// Takes over the directory, if it changed.
-    pub fn sync(&mut self, catalog: &Arc<Catalog>) {
-        if self.read.as_ref().is_some_and(|read| Arc::ptr_eq(read, catalog)) {
-            return;
-        }
-        self.read = Some(catalog.clone());
+    /// Takes over the directory.
+    pub(super) fn sync(&mut self, catalog: &Catalog) {
         self.suspects = catalog.workers().filter(|(_, worker)| worker.suspect).map(|(_, w)| w.id.clone()).collect();
         self.dismiss(catalog);
         for (model, served) in &catalog.models {
@@ -143,7 +137,7 @@ impl Desks {
     }
 
     /// Takes a worker's account.
-    pub fn hear(&mut self, worker: &WorkerId, incarnation: Incarnation, at: Duration, report: &LoadReport) {
+    pub(super) fn hear(&mut self, worker: &WorkerId, incarnation: Incarnation, at: Duration, report: &LoadReport) {
         let Some(desk) = self.model_of.get(worker).and_then(|model| self.desks.get_mut(model)) else { return };
         let heard = Heard {
             at,
@@ -160,7 +154,7 @@ impl Desks {
     }
 
     /// Takes over whether a worker is heard and works.
-    pub fn judge(&mut self, worker: &WorkerId, sound: bool) {
+    pub(super) fn judge(&mut self, worker: &WorkerId, sound: bool) {
         let suspect = self.suspects.contains(worker);
         let standing = if sound && !suspect { Standing::Sound } else { Standing::Doubtful };
         if let Some(desk) = self.model_of.get(worker).and_then(|model| self.desks.get_mut(model)) {

@@ -24,7 +24,9 @@ pub(super) enum Event {
         tried: usize,
     },
     /// The shard looks after those that wait.
-    Look,
+    TickQueues {
+        shard: usize,
+    },
     Submit {
         worker: usize,
         request: usize,

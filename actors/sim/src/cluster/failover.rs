@@ -40,11 +40,10 @@ impl Cluster<'_> {
 
     pub(super) fn kill_owner(&mut self) {
         let Some(owner) = self.routers.iter().position(|router| matches!(router, Router::Decides(_))) else { return };
-        if let Router::Decides(desk) = self.routers[owner] {
-            self.desks[desk] = None;
+        if let Router::Decides(shard) = self.routers[owner] {
+            self.kill_shard(shard);
         }
         self.routers[owner] = Router::Dead;
-        self.scatter();
         self.following.iter_mut().for_each(|following| *following = Following::Nobody);
         let heir = self.ranked(0).into_iter().find(|router| self.routers[*router] != Router::Dead);
         for gateway in 0..self.gateways.len() {
@@ -100,14 +99,7 @@ impl Cluster<'_> {
     /// All inventories are in: the new owner decides, by what the workers last said of their load.
     fn open_desk(&mut self) -> Result<(), SimError> {
         let Some(router) = self.routers.iter().position(|router| *router == Router::Rebuilding) else { return Ok(()) };
-        let mut desk = self.new_desk(self.desks.len() as u64)?;
-        for (worker, heard) in self.workers.iter().zip(&self.heard) {
-            if let Some(heard) = heard {
-                desk.hear(&worker.id, LIFE, *heard);
-            }
-        }
-        self.routers[router] = Router::Decides(self.desks.len());
-        self.desks.push(Some(desk));
+        self.routers[router] = Router::Decides(self.start_shard()?);
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Moves the virtual clock: arrivals, decisions, engine steps, and the news about them, each at its time.
 //!
 //! One heap of events; ties in the order of their making, so one seed gives one run. `routing` finds a worker for each
-//! request as the product's client and shard do, `waiting` is the shard's queue, `serving` is what engines do and what is heard of it, `faults` what goes
+//! request as the product's client and shard do, `shard` drives the router core, `serving` is what engines do and what is heard of it, `faults` what goes
 //! wrong and how it is mended. Bounds: the traffic.
 
 mod events;
@@ -23,7 +23,6 @@ use starling_engine::simulated::SimulatedModel;
 use starling_engine::simulated::Timing;
 use starling_ids::BlockHash;
 use starling_ids::Incarnation;
-use starling_ids::ModelId;
 use starling_ids::NameError;
 use starling_ids::NodeId;
 use starling_ids::TokenId;
@@ -33,13 +32,17 @@ use starling_kv::hash::HashSeed;
 use starling_kv::index::IndexError;
 use starling_kv::index::IndexLimits;
 use starling_kv::index::PrefixIndex;
-use starling_router::core::model_router::Desk;
-use starling_router::request::Ticket;
-use starling_router::workers::table::Heard;
-use starling_router::workers::table::Places;
-use starling_router::workers::table::Standing;
 use starling_router::policy::PolicyError;
-use starling_router::queue::Queue;
+use starling_protocol::disagg::Role;
+use starling_protocol::load::LoadReport;
+use starling_protocol::model::EngineLimits;
+use starling_protocol::model::ModelCard;
+use starling_protocol::model::VersionedModel;
+use starling_protocol::routing::RouteNote;
+use starling_router::catalog::Catalog;
+use starling_router::catalog::CatalogModel;
+use starling_router::catalog::CatalogWorker;
+use starling_router::core::RouterCore;
 use thiserror::Error;
 
 use crate::config::Setup;
@@ -47,7 +50,6 @@ use super::trace::Asked;
 use super::worker::SimWorker;
 use events::Due;
 use events::Event;
-use shard::Waiter;
 
 /// A worker queues so many; nobody is refused for want of a place in the queue.
 const WAITING_MAX: u32 = u32::MAX / 2;
@@ -139,7 +141,7 @@ struct Live {
     /// Requests that must end before it comes.
     waits: usize,
     gateway: usize,
-    ticket: Option<(usize, Ticket)>,
+    shard: Option<usize>,
     first: Option<Duration>,
     count: u32,
     done: bool,
@@ -181,27 +183,25 @@ pub struct Cluster<'a> {
     now: Duration,
     queue: BinaryHeap<Reverse<Due>>,
     serial: u64,
-    model: ModelId,
+    model: VersionedModel,
+    catalog: Arc<Catalog>,
     gateways: Vec<Gateway>,
     nodes: Vec<NodeId>,
     routers: Vec<Router>,
     /// One for each decider there ever was; those of dead routers are gone.
-    desks: Vec<Option<Desk>>,
+    shards: Vec<Option<RouterCore>>,
     index: PrefixIndex,
     following: Vec<Following>,
     workers: Vec<SimWorker>,
-    /// Each worker's last account.
-    heard: Vec<Option<Heard>>,
+    /// Each worker's latest load report and its arrival time.
+    load_reports: Vec<Option<(Duration, LoadReport)>>,
     live: Vec<Live>,
     next: usize,
     seed: HashSeed,
     context: u32,
     run: Run,
     frozen: Option<(usize, Duration, Duration)>,
-    /// Of the one shard, while every worker is taken.
-    line: Queue<Waiter>,
-    /// A look at those that wait is on the clock.
-    looks: bool,
+    is_queue_timer_armed: bool,
 }
 
 impl<'a> Cluster<'a> {
@@ -229,14 +229,15 @@ impl<'a> Cluster<'a> {
             now: Duration::ZERO,
             queue: BinaryHeap::new(),
             serial: 0,
-            model: model.card().id.clone(),
+            model: VersionedModel::of(model.card()),
+            catalog: Arc::new(build_catalog(setup, model.card(), &workers)),
             gateways: std::iter::repeat_with(own).take(setup.gateways).collect(),
             routers: vec![Router::Standby; setup.gateways],
             nodes,
-            desks: Vec::new(),
+            shards: Vec::new(),
             index: PrefixIndex::new(IndexLimits::default()),
             following: (0..setup.workers).map(|_| Following::Live).collect(),
-            heard: vec![None; setup.workers],
+            load_reports: vec![None; setup.workers],
             workers,
             live: std::iter::repeat_with(Live::default).take(asked.len()).collect(),
             next: 0,
@@ -244,8 +245,7 @@ impl<'a> Cluster<'a> {
             context,
             run: Run::default(),
             frozen: None,
-            line: Queue::new(setup.queue.clone().unwrap_or_default()),
-            looks: false,
+            is_queue_timer_armed: false,
         };
         cluster.staff()?;
         cluster.link_turns();
@@ -259,33 +259,14 @@ impl<'a> Cluster<'a> {
             self.index.add_worker(worker.id.clone(), worker.incarnation)?;
         }
         let deciders = if self.setup.decide_apart { self.setup.gateways } else { 1 };
-        for number in 0..deciders {
-            let desk = self.new_desk(number as u64)?;
-            self.desks.push(Some(desk));
+        for _ in 0..deciders {
+            self.start_shard()?;
         }
         if !self.setup.decide_apart {
             let owner = self.ranked(0).first().copied().unwrap_or_default();
             self.routers[owner] = Router::Decides(0);
         }
         Ok(())
-    }
-
-    fn new_desk(&self, number: u64) -> Result<Desk, PolicyError> {
-        let mut desk = Desk::new(self.setup.policy.build()?, self.setup.seed.wrapping_add(number));
-        if let Some(queue) = &self.setup.queue {
-            desk = desk.with_rooms(queue.rooms);
-        }
-        let places = Places {
-            sequences: self.setup.sequences,
-            waiting: WAITING_MAX,
-            step_tokens: self.setup.step_tokens,
-            blocks: self.setup.blocks,
-            ..Places::default()
-        };
-        for worker in &self.workers {
-            desk.seat(&worker.id, worker.incarnation, places, Standing::Sound);
-        }
-        Ok(desk)
     }
 
     /// Who goes on from whom.
@@ -358,7 +339,7 @@ impl<'a> Cluster<'a> {
             }
             Event::Ask { request, tried } => self.ask(request, tried),
             Event::Decide { request, router, tried } => self.decide_at(request, router, tried),
-            Event::Look => self.look(),
+            Event::TickQueues { shard } => self.tick_queues(shard),
             Event::Submit { worker, request } => {
                 self.submit(worker, request);
                 self.step(worker)?;
@@ -368,14 +349,11 @@ impl<'a> Cluster<'a> {
                 self.step(worker)?;
             }
             Event::News { worker, events, report } => self.hear(worker, events, report)?,
-            Event::Confirmed { request, number } => self.at_desk(request, |desk, ticket| desk.confirm(ticket, number)),
-            Event::Prefilled(request) => self.at_desk(request, |desk, ticket| {
-                // False for one that is not held any more.
-                desk.prefilled(ticket);
-            }),
+            Event::Confirmed { request, number } => self.record_progress(request, RouteNote::Admitted(number)),
+            Event::Prefilled(request) => self.record_progress(request, RouteNote::Prefilled),
             Event::Ended(request) => {
                 self.ended(request);
-                self.hand_out();
+                self.release(request);
             }
             Event::KillOwner => self.kill_owner(),
             Event::Noticed { gateway, router } => self.noticed(gateway, router),
@@ -385,14 +363,24 @@ impl<'a> Cluster<'a> {
         }
         Ok(())
     }
+}
 
-    fn at_desk(&mut self, request: usize, act: impl FnOnce(&mut Desk, Ticket)) {
-        if let Some((desk, ticket)) = self.live[request].ticket
-            && let Some(Some(desk)) = self.desks.get_mut(desk)
-        {
-            act(desk, ticket);
-        }
-    }
+fn build_catalog(setup: &Setup, card: &ModelCard, workers: &[SimWorker]) -> Catalog {
+    let workers = workers.iter().map(|worker| CatalogWorker {
+        id: worker.id.clone(),
+        incarnation: worker.incarnation,
+        limits: EngineLimits {
+            sequences_max: setup.sequences,
+            waiting_max: WAITING_MAX,
+            batch_tokens_max: setup.step_tokens,
+            kv_blocks: setup.blocks,
+        },
+        role: Role::default(),
+        suspect: false,
+        labels: Arc::default(),
+    });
+    let model = CatalogModel { card: card.clone(), bundle: None, workers: workers.collect() };
+    Catalog { models: [(VersionedModel::of(card), model)].into(), ..Catalog::default() }
 }
 
 fn options(setup: &Setup) -> ModelOptions {

@@ -6,16 +6,12 @@
 
 use std::sync::Arc;
 use std::time::Duration;
-use std::time::Instant;
 
 use starling_ids::BlockHash;
 use starling_ids::TokenId;
 use starling_kv::hash::block_hashes;
 use starling_router::core::decision::Decision;
 use starling_balance::PickStrategy;
-use starling_router::core::dispatch;
-use starling_router::core::dispatch::Caches;
-use starling_router::core::dispatch::Waits;
 use starling_router::sharding::rendezvous::rank;
 use starling_router::sharding::rendezvous::slot_of;
 
@@ -24,8 +20,6 @@ use super::Event;
 use super::Router;
 use super::Served;
 use super::alone_ms;
-use super::shard::Known;
-use super::shard::Waiter;
 use crate::config::BLOCK;
 use crate::trace::mix;
 use crate::trace::write_tokens;
@@ -45,7 +39,7 @@ impl Cluster<'_> {
         let slot = slot_of(None, None, 1);
         let alive = self.gateways[gateway].routers.clone();
         let place = |node| self.nodes.iter().position(|known| *known == node);
-        rank(&self.model, slot, alive).into_iter().filter_map(place).collect()
+        rank(&self.model.name, slot, alive).into_iter().filter_map(place).collect()
     }
 
     pub(super) fn arrive(&mut self, request: usize) {
@@ -110,9 +104,7 @@ impl Cluster<'_> {
     pub(super) fn ask(&mut self, request: usize, tried: usize) {
         let gateway = self.live[request].gateway;
         if self.setup.decide_apart {
-            if self.decide(request, gateway) {
-                self.send(request, 1);
-            }
+            self.route(request, gateway);
             return;
         }
         match self.ranked(gateway).get(tried).filter(|_| tried < ROUTERS_TRIED) {
@@ -127,13 +119,7 @@ impl Cluster<'_> {
     pub(super) fn decide_at(&mut self, request: usize, router: usize, tried: usize) {
         let own = router == self.live[request].gateway;
         match self.routers[router] {
-            Router::Decides(desk) => {
-                if self.line.is_empty() && self.decide(request, desk) {
-                    self.send(request, if own { 1 } else { 2 });
-                } else if self.setup.queue.is_some() {
-                    self.wait_in_line(request, desk);
-                }
-            }
+            Router::Decides(shard) => self.route(request, shard),
             // A dead process refuses, one that does not know the workers yet says so: the answer comes back at once.
             Router::Dead | Router::Standby | Router::Rebuilding => {
                 let way = if own { Duration::ZERO } else { self.setup.wire };
@@ -142,31 +128,10 @@ impl Cluster<'_> {
         }
     }
 
-    /// What a request asks for.
-    pub(super) fn waiter(&self, request: usize) -> Waiter {
-        let live = &self.live[request];
-        Waiter { request, hashes: live.hashes.clone(), prompt: live.served.prompt, answer_max: self.context }
-    }
-
-    /// Chooses and reserves. False when there is no worker: without a queue that fails the request.
-    fn decide(&mut self, request: usize, at: usize) -> bool {
-        let waiter = self.waiter(request);
-        let Some(Some(desk)) = self.desks.get_mut(at) else { return false };
-        let began = Instant::now();
-        let known = Known(&self.index);
-        let overlaps = known.overlaps(&waiter.hashes);
-        let decision = dispatch::decide(desk, &known, waiter.ask(), Duration::ZERO, &overlaps, self.now);
-        self.run.deciding += began.elapsed();
-        let Some(decision) = decision else { return false };
-        self.granted(request, at, &decision);
-        true
-    }
-
     /// A worker was found.
-    pub(super) fn granted(&mut self, request: usize, at: usize, decision: &Decision) {
+    pub(super) fn granted(&mut self, request: usize, decision: &Decision) {
         let worker = self.workers.iter().position(|worker| worker.id == decision.worker).unwrap_or_default();
         let live = &mut self.live[request];
-        live.ticket = Some((at, decision.ticket));
         (live.served.worker, live.served.predicted) = (worker, decision.hit_blocks * BLOCK);
         if request.is_multiple_of(SAMPLED) {
             self.compare(request);
@@ -195,11 +160,10 @@ impl Cluster<'_> {
     fn fall_back(&mut self, request: usize) {
         self.run.fallbacks += 1;
         let own = &self.gateways[self.live[request].gateway].own;
-        let load = |(at, heard): (usize, &Option<_>)| {
-            let heard: Option<starling_router::workers::table::Heard> = *heard;
-            own[at].max(heard.map_or(0, |heard| heard.running + heard.waiting))
-        };
-        let loads: Vec<u32> = self.heard.iter().enumerate().map(load).collect();
+        let reported = self.load_reports.iter().map(|latest| {
+            latest.as_ref().map_or(0, |(_, report)| report.load.running + report.load.waiting)
+        });
+        let loads: Vec<u32> = reported.zip(own).map(|(reported, own)| reported.max(*own)).collect();
         let draw = mix(self.setup.seed ^ 0xfa11, request as u64);
         let Some(worker) = PickStrategy::PowerOfTwoChoices(draw).pick(loads.len(), |index| loads[index]) else { return };
         self.live[request].served.worker = worker;

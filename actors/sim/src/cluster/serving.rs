@@ -1,7 +1,6 @@
 //! What engines do with requests, and what gateways and routers hear of it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use starling_engine::SequenceDelta;
 use starling_engine::SequenceId;
@@ -12,7 +11,7 @@ use starling_protocol::decision::Outcome;
 use starling_protocol::load::LoadReport;
 use starling_protocol::sampling::SamplingParams;
 use starling_protocol::sampling::StopParams;
-use starling_router::workers::table::Heard;
+use starling_protocol::routing::RouteNote;
 
 use super::Cluster;
 use super::Event;
@@ -107,11 +106,7 @@ impl Cluster<'_> {
         let live = &self.live[request];
         let outcome = Outcome { answer_tokens: live.count, ..Outcome::default() };
         let (gateway, worker) = (live.gateway, live.served.worker);
-        self.at_desk(request, |desk, ticket| {
-            desk.ended(ticket, outcome);
-            desk.release(ticket);
-        });
-        self.live[request].ticket = None;
+        self.record_progress(request, RouteNote::Ended(outcome));
         self.live[request].hashes = Arc::default();
         let own = &mut self.gateways[gateway].own[worker];
         *own = own.saturating_sub(1);
@@ -151,31 +146,11 @@ impl Cluster<'_> {
             }
         }
         if let Some(report) = report {
-            let heard = account(&report, self.now);
-            self.heard[worker] = Some(heard);
-            self.tell_desks(worker, heard);
+            for core in self.shards.iter_mut().flatten() {
+                core.update_load(&self.workers[worker].id, LIFE, self.now, &report);
+            }
+            self.load_reports[worker] = Some((self.now, *report));
         }
         Ok(())
-    }
-
-    fn tell_desks(&mut self, worker: usize, heard: Heard) {
-        let id = &self.workers[worker].id;
-        for desk in self.desks.iter_mut().flatten() {
-            desk.hear(id, LIFE, heard);
-        }
-    }
-}
-
-fn account(report: &LoadReport, at: Duration) -> Heard {
-    Heard {
-        at,
-        running: report.load.running,
-        waiting: report.load.waiting,
-        prefill_tokens: report.load.prefill_tokens,
-        blocks_pinned: report.load.blocks_pinned,
-        admitted: report.admitted,
-        rates: report.rates,
-        link: report.link,
-        tiers: report.tiers,
     }
 }

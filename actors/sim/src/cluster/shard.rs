@@ -1,7 +1,4 @@
-//! The shard's queue on the virtual clock: the product's queue, room and turns, driven as the product's shard drives them.
-//!
-//! Who comes while others wait, or while every worker is taken, waits; whoever gives a reservation back hands it on, and every
-//! [`LOOK`] the shard looks what reports have changed. Called by `routing` and `serving`. Bounds: the traffic.
+//! Drives the production [`RouterCore`] on the virtual clock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,53 +10,28 @@ use starling_ids::WorkerId;
 use starling_kv::index::Holder;
 use starling_kv::index::Overlap;
 use starling_kv::index::PrefixIndex;
-use starling_router::request::Ask;
+use starling_protocol::constraints::Wishes;
+use starling_protocol::routing::RouteNote;
+use starling_protocol::routing::RouteRequest;
+use starling_router::core::Effect;
+use starling_router::core::QUEUE_TICK_INTERVAL;
+use starling_router::core::RouteId;
+use starling_router::core::RouteInput;
+use starling_router::core::RouterCore;
 use starling_router::core::decision::Decision;
-use starling_router::queue::Claim;
-use starling_router::queue::Entry;
-use starling_router::workers::admission::HeldBack;
-use starling_router::core::dispatch;
 use starling_router::core::dispatch::Caches;
-use starling_router::core::dispatch::Waits;
+use starling_router::policy::PolicyError;
 
 use super::Cluster;
 use super::Event;
+use super::LIFE;
 use super::Router;
-use crate::config::BLOCK;
 
-/// How often the product's shard looks after those that wait.
-const LOOK: Duration = Duration::from_millis(10);
-/// Nobody's time is over: what is compared is how long each waits.
-const PATIENT: Duration = Duration::from_secs(1_000_000);
-
-/// A request in the queue.
-#[derive(Debug)]
-pub(super) struct Waiter {
-    pub(super) request: usize,
-    pub(super) hashes: Arc<[BlockHash]>,
-    pub(super) prompt: u32,
-    pub(super) answer_max: u32,
-}
-
-impl Waits for Waiter {
-    fn ask(&self) -> Ask<'_> {
-        Ask {
-            request: RequestId(self.request as u128),
-            prompt_tokens: self.prompt,
-            block_tokens: BLOCK,
-            hashes: &self.hashes,
-            answer_tokens_max: self.answer_max,
-            ..Ask::default()
-        }
-    }
-
-    fn is_gone(&self) -> bool {
-        false
-    }
-}
+/// Long enough that no request expires, so that policies are compared on the latency of all requests.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 
 /// What the shard knows of the caches.
-pub(super) struct Known<'a>(pub(super) &'a PrefixIndex);
+struct Known<'a>(&'a PrefixIndex);
 
 impl Caches for Known<'_> {
     fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
@@ -77,61 +49,109 @@ impl Caches for Known<'_> {
 }
 
 impl Cluster<'_> {
-    /// Nobody has room, or others wait already.
-    pub(super) fn wait_in_line(&mut self, request: usize, at: usize) {
-        let waiter = self.waiter(request);
-        let Some(Some(desk)) = self.desks.get_mut(at) else { return };
-        let held_back = if self.line.is_empty() { desk.held_back() } else { HeldBack::Turn };
-        let known = Known(&self.index);
-        let rights = Claim { weight: 1, deadline: self.now + PATIENT, ..Claim::default() };
-        let overlaps = known.overlaps(&waiter.hashes);
-        let claim = dispatch::claim(desk, &known, &waiter.ask(), &overlaps, rights);
-        self.run.waited += 1;
-        // One that is refused counts as failed: it never ends.
-        self.line.offer_held_back(claim, held_back, waiter, self.now).ok();
-        self.hand_out();
-        self.look_later();
+    /// Starts a shard with the workers' latest load reports and returns its index.
+    pub(super) fn start_shard(&mut self) -> Result<usize, PolicyError> {
+        let shard = self.shards.len();
+        let seed = self.setup.seed.wrapping_add(shard as u64);
+        let mut core = RouterCore::new(self.setup.policy.clone(), self.setup.queue.clone(), seed)?;
+        core.update_catalog(self.catalog.clone());
+        for (worker, latest) in self.workers.iter().zip(&self.load_reports) {
+            if let Some((received_at, report)) = latest {
+                core.update_load(&worker.id, LIFE, *received_at, report);
+            }
+        }
+        self.shards.push(Some(core));
+        Ok(shard)
     }
 
-    fn look_later(&mut self) {
-        if !self.looks && !self.line.is_empty() {
-            self.looks = true;
-            self.after(LOOK, Event::Look);
+    /// Stops a shard. Gateways resubmit its queued requests to the next router.
+    pub(super) fn kill_shard(&mut self, shard: usize) {
+        let Some(core) = self.shards[shard].take() else { return };
+        let mut queued: Vec<_> = core.queued_routes().collect();
+        queued.sort_unstable();
+        for id in queued {
+            self.after(self.setup.wire, Event::Ask { request: id.0 as usize, tried: 1 });
         }
     }
 
-    /// Looks after those that wait, while there are any.
-    pub(super) fn look(&mut self) {
-        self.looks = false;
-        self.hand_out();
-        self.look_later();
-    }
-
-    /// Room goes to those whose turn it is.
-    pub(super) fn hand_out(&mut self) {
-        if self.line.is_empty() {
-            return;
-        }
-        let decides = |(router, state): (usize, &Router)| match state {
-            Router::Decides(at) => Some((router, *at)),
-            _ => None,
+    pub(super) fn route(&mut self, request: usize, shard: usize) {
+        let Some(core) = &mut self.shards[shard] else { return };
+        let live = &mut self.live[request];
+        live.shard = Some(shard);
+        let input = RouteInput {
+            request: RouteRequest {
+                request: RequestId(request as u128),
+                model: self.model.clone(),
+                hashes: live.hashes.to_vec(),
+                prompt_tokens: live.served.prompt,
+                answer_tokens_max: self.context,
+                exclude: Vec::new(),
+                failed: Vec::new(),
+                choices: 1,
+                session: None,
+                may_wait: self.setup.queue.is_some() && !self.setup.decide_apart,
+                begun: false,
+                weight: 1,
+                wishes: Wishes::default(),
+                leaves: None,
+                best_effort: false,
+            },
+            tenant: Arc::default(),
+            priority: 0,
+            deadline: self.now + REQUEST_TIMEOUT,
+            origin: None,
         };
-        let Some((router, at)) = self.routers.iter().enumerate().find_map(decides) else { return };
-        let Some(Some(desk)) = self.desks.get_mut(at) else { return };
-        let began = Instant::now();
-        let gone = dispatch::hand_out(&mut self.line, desk, &Known(&self.index), self.now);
-        self.run.deciding += began.elapsed();
-        for (Entry { payload: Waiter { request, .. }, .. }, decision) in gone {
-            self.granted(request, at, &decision);
-            self.send(request, if router == self.live[request].gateway { 1 } else { 2 });
+        let started = Instant::now();
+        let caches = Known(&self.index);
+        core.route(RouteId(request as u64), input, &caches.overlaps(&live.hashes), &caches, self.now);
+        self.run.deciding += started.elapsed();
+        self.apply_effects(shard);
+    }
+
+    pub(super) fn record_progress(&mut self, request: usize, progress: RouteNote) {
+        if let Some(core) = self.live[request].shard.and_then(|shard| self.shards[shard].as_mut()) {
+            core.record_progress(RouteId(request as u64), progress, self.now);
         }
     }
 
-    /// The owner died with all that waited there: their gateways ask the next in rank.
-    pub(super) fn scatter(&mut self) {
-        while let Some(place) = self.line.next(self.now) {
-            let Some(entry) = self.line.take(place, self.now) else { return };
-            self.after(self.setup.wire, Event::Ask { request: entry.payload.request, tried: 1 });
+    pub(super) fn release(&mut self, request: usize) {
+        if let Some(shard) = self.live[request].shard.take() {
+            self.dispatch(shard, |core, caches, now| core.release(RouteId(request as u64), caches, now));
+        }
+    }
+
+    pub(super) fn tick_queues(&mut self, shard: usize) {
+        self.is_queue_timer_armed = false;
+        self.dispatch(shard, |core, caches, now| core.tick_queues(caches, now));
+    }
+
+    /// Runs an operation that may dispatch queued requests. It counts as routing time if any are queued.
+    fn dispatch(&mut self, shard: usize, operation: impl FnOnce(&mut RouterCore, &Known<'_>, Duration)) {
+        let Some(core) = &mut self.shards[shard] else { return };
+        let started = (core.num_queued() > 0).then(Instant::now);
+        operation(core, &Known(&self.index), self.now);
+        self.run.deciding += started.map_or(Duration::ZERO, |started| started.elapsed());
+        self.apply_effects(shard);
+    }
+
+    fn apply_effects(&mut self, shard: usize) {
+        while let Some(effect) = self.shards[shard].as_mut().and_then(RouterCore::poll_effect) {
+            match effect {
+                Effect::Routed(id, assignment) => {
+                    let request = id.0 as usize;
+                    let gateway = self.live[request].gateway;
+                    let is_local = self.setup.decide_apart || self.routers[gateway] == Router::Decides(shard);
+                    self.granted(request, &assignment.decision);
+                    self.send(request, if is_local { 1 } else { 2 });
+                }
+                Effect::Queued(_) => self.run.waited += 1,
+                // A rejected request never completes and is reported as failed. Migration and metrics are not simulated.
+                _ => {}
+            }
+        }
+        if !self.is_queue_timer_armed && self.shards[shard].as_ref().is_some_and(|core| core.num_queued() > 0) {
+            self.is_queue_timer_armed = true;
+            self.after(QUEUE_TICK_INTERVAL, Event::TickQueues { shard });
         }
     }
 }

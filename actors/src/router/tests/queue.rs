@@ -193,3 +193,25 @@ async fn those_who_wait_outlive_their_shard() {
     }
     rig.end().await;
 }
+
+#[tokio::test]
+async fn cancellation_at_any_await_point_leaks_no_reservation_or_queue_entry() {
+    let rig = Rig::ready("queue-cancel", narrow(1), 1).await;
+    for is_saturated in [true, false] {
+        let running = if is_saturated { occupy(&rig).await } else { Vec::new() };
+        for num_yields in 0..16 {
+            let mut request = Box::pin(rig.generate(spec(prompt(3, 40), 3)));
+            for _ in 0..num_yields {
+                if futures::poll!(&mut request).is_ready() {
+                    break;
+                }
+                tokio::task::yield_now().await;
+            }
+            // Also covers a request that is dropped before the shard has seen it.
+            futures::FutureExt::now_or_never(rig.generate(spec(prompt(4, 40), 3)));
+        }
+        let is_released = || rig.node.waiting() == 0 && rig.node.reservations() == running.len();
+        eventually("cancelled requests are released", is_released).await;
+    }
+    rig.end().await;
+}

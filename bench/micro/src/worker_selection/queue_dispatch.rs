@@ -48,10 +48,6 @@ impl Waits for Waiter {
     fn ask(&self) -> Ask<'_> {
         ask(self.number, TOKENS, &self.hashes)
     }
-
-    fn is_gone(&self) -> bool {
-        false
-    }
 }
 
 struct Known(PrefixIndex);

@@ -32,7 +32,6 @@ fn worker(index: u16) -> WorkerId {
 struct Waiter {
     request: u128,
     chain: Vec<BlockHash>,
-    gone: bool,
     wishes: Wishes,
     exclude: Vec<WorkerId>,
     leaves: Option<WorkerId>,
@@ -43,7 +42,6 @@ impl Waiter {
         Self {
             request,
             chain: chain.to_vec(),
-            gone: false,
             wishes: Wishes::default(),
             exclude: Vec::new(),
             leaves: None,
@@ -59,10 +57,6 @@ impl Waits for Waiter {
         let (exclude, failed) = (&self.exclude[..], &self.exclude[..]);
         let ask = Ask { request, prompt_tokens, block_tokens: BLOCK, hashes: &self.chain, ..Ask::default() };
         Ask { wishes, exclude, failed, leaves, ..ask }
-    }
-
-    fn is_gone(&self) -> bool {
-        self.gone
     }
 }
 
@@ -291,9 +285,7 @@ fn those_who_left_are_passed_over() {
     shard.wait(1, &chain(1, 4), ms(0));
     shard.wait(2, &chain(2, 4), ms(1));
     let first = shard.queue.next(ms(1)).expect("it waits");
-    let mut entry = shard.queue.remove(first, ms(1)).expect("it waits");
-    entry.payload.gone = true;
-    shard.queue.offer(entry.claim, entry.payload, ms(1)).ok();
+    shard.queue.remove(first, ms(1)).expect("it waits");
     shard.hear([0, 0], 0, ms(2));
     assert_eq!(shard.hand_out(ms(2)).into_iter().map(|(request, ..)| request).collect::<Vec<_>>(), [2]);
     assert!(shard.queue.is_empty());

@@ -1,0 +1,43 @@
+//! Tracks the state of each route and emits an effect when a route is assigned or rejected.
+
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use starling_protocol::model::VersionedModel;
+
+use super::decision::Decision;
+use super::effect::Assignment;
+use super::effect::Effect;
+use super::effect::RouteRejection;
+use super::input::PendingRoute;
+use super::input::RouteId;
+use super::model_router::Desk;
+use crate::queue::Place;
+use crate::request::Ticket;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum RouteState {
+    Queued(VersionedModel, Place),
+    Reserved(VersionedModel, Ticket),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct RouteTable {
+    pub(super) states: HashMap<RouteId, RouteState>,
+    pub(super) effects: VecDeque<Effect>,
+}
+
+impl RouteTable {
+    pub(super) fn assign(&mut self, route: PendingRoute, router: &Desk, decision: Decision, queue_time: Option<Duration>) {
+        let request = route.input.request;
+        let record = if request.wishes.receipt { router.receipt(decision.ticket).map(Box::new) } else { None };
+        self.states.insert(route.id, RouteState::Reserved(request.model, decision.ticket));
+        self.effects.push_back(Effect::Routed(route.id, Assignment { decision, record, queue_time }));
+    }
+
+    pub(super) fn reject(&mut self, id: RouteId, rejection: RouteRejection) {
+        self.states.remove(&id);
+        self.effects.push_back(Effect::Rejected(id, rejection));
+    }
+}

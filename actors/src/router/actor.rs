@@ -1,0 +1,282 @@
+//! The router shard actor: applies messages to its [`RouterCore`] and carries out the resulting effects.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use ractor::Actor;
+use ractor::ActorProcessingErr;
+use ractor::ActorRef;
+use starling_cluster::supervision::Handle;
+use starling_cluster::supervision::TaskOwner;
+use starling_ids::BlockHash;
+use starling_ids::ModelId;
+use starling_ids::WorkerId;
+use starling_kv::index::Holder;
+use starling_kv::index::Overlap;
+use starling_metrics::Metric;
+use starling_protocol::routing::RouteNote;
+use starling_protocol::routing::RouteReply;
+use starling_router::core::Assignment;
+use starling_router::core::Effect;
+use starling_router::core::QUEUE_TICK_INTERVAL;
+use starling_router::core::RouteId;
+use starling_router::core::RouterCore;
+use starling_router::core::decision::Decision;
+use starling_router::core::dispatch::Caches;
+use starling_router::explain::regret::Regret;
+use starling_router::sharding::partitioning::WINDOW;
+
+use super::LEAVE;
+use super::handle::ShardShared;
+use super::message::ShardMsg;
+use super::message::ShardQuery;
+use super::ownership::WARM_LOOK;
+use super::ownership::WARM_MAX;
+use super::ownership::is_ready;
+use super::rejection::to_fault;
+use super::route_stream::RouteStreams;
+use crate::indexer::handle::Knowledge;
+
+const REBALANCE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Minimum time between scans of worker health.
+const HEALTH_SCAN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Time between the empty frames that let queued clients detect an unresponsive shard.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct RouterShard;
+
+pub(crate) struct ShardState {
+    core: RouterCore,
+    streams: RouteStreams,
+    shared: Arc<ShardShared>,
+    /// Pinned to this run of the actor, so that its guards and timers cannot reach a successor.
+    mailbox: Handle<ShardMsg>,
+    tasks: TaskOwner,
+    is_queue_timer_armed: bool,
+    warmup_deadline: Duration,
+    next_health_scan: Duration,
+    next_keepalive: Duration,
+}
+
+impl Actor for RouterShard {
+    type Msg = ShardMsg;
+    type State = ShardState;
+    type Arguments = Arc<ShardShared>;
+
+    async fn pre_start(&self, myself: ActorRef<ShardMsg>, shared: Arc<ShardShared>) -> Result<ShardState, ActorProcessingErr> {
+        // Route permits already bound the task count, and spawning a timer must not fail.
+        let tasks = TaskOwner::new(usize::MAX, &myself);
+        let mailbox = shared.handle().pinned_to(myself);
+        shared.knowledge.repeat_reports();
+        Ok(ShardState {
+            core: RouterCore::new(shared.rules.policy.clone(), Some(shared.rules.queue.clone()), rand::random())?,
+            streams: RouteStreams::new(mailbox.clone(), tasks.tasks()),
+            warmup_deadline: shared.knowledge.now() + WARM_MAX,
+            shared,
+            mailbox,
+            tasks,
+            is_queue_timer_armed: false,
+            next_health_scan: Duration::ZERO,
+            next_keepalive: Duration::ZERO,
+        })
+    }
+
+    async fn post_start(&self, _myself: ActorRef<ShardMsg>, state: &mut ShardState) -> Result<(), ActorProcessingErr> {
+        state.shared.publish();
+        state.update_ownership(state.shared.knowledge.now());
+        state.schedule(REBALANCE_INTERVAL, ShardMsg::Rebalance);
+        Ok(())
+    }
+
+    async fn handle(&self, _myself: ActorRef<ShardMsg>, message: ShardMsg, state: &mut ShardState) -> Result<(), ActorProcessingErr> {
+        let now = state.shared.knowledge.now();
+        match message {
+            ShardMsg::Route { input, overlaps, stream } => {
+                state.refresh_workers(now);
+                let id = state.streams.register(stream);
+                state.core.route(id, *input, &overlaps, &*state.shared.knowledge, now);
+            }
+            ShardMsg::Progress(id, progress) => state.core.record_progress(id, progress, now),
+            ShardMsg::Release { id, outcome, .. } => {
+                if let Some(outcome) = outcome {
+                    state.core.record_progress(id, RouteNote::Ended(outcome), now);
+                }
+                state.release(id, now);
+            }
+            ShardMsg::TickQueues => state.tick_queues(now),
+            ShardMsg::Rebalance => {
+                state.refresh_workers(now);
+                state.core.rebalance(now);
+                state.schedule(REBALANCE_INTERVAL, ShardMsg::Rebalance);
+            }
+            ShardMsg::UpdateOwnership => state.update_ownership(now),
+            ShardMsg::Query(query, _permit) => state.handle_query(query, now),
+            #[cfg(test)]
+            ShardMsg::MigrateAll => state.streams.broadcast(&Bytes::from_static(LEAVE)),
+        }
+        state.publish_gauges();
+        while let Some(effect) = state.core.poll_effect() {
+            state.apply_effect(effect, now)?;
+        }
+        Ok(())
+    }
+}
+
+impl ShardState {
+    /// Copies the latest catalog, load reports and worker health into the core.
+    fn refresh_workers(&mut self, now: Duration) {
+        let index = &self.shared.knowledge;
+        self.core.update_catalog(self.shared.view.catalog());
+        for (worker, incarnation, received_at, report) in index.take_reports() {
+            self.core.update_load(&worker, incarnation, received_at, &report);
+        }
+        if now >= self.next_health_scan {
+            self.next_health_scan = now + HEALTH_SCAN_INTERVAL;
+            index.expire_guesses();
+            for (worker, is_healthy) in index.soundness() {
+                self.core.update_health(&worker, is_healthy);
+            }
+            self.publish_open_breakers(now);
+        }
+    }
+
+    fn release(&mut self, id: RouteId, now: Duration) {
+        self.streams.close(id);
+        self.core.release(id, &*self.shared.knowledge, now);
+    }
+
+    fn tick_queues(&mut self, now: Duration) {
+        self.refresh_workers(now);
+        self.core.tick_queues(&*self.shared.knowledge, now);
+        if now >= self.next_keepalive {
+            self.next_keepalive = now + KEEPALIVE_INTERVAL;
+            for id in self.core.queued_routes() {
+                self.streams.send(id, Bytes::new());
+            }
+        }
+        self.is_queue_timer_armed = false;
+        self.arm_queue_timer();
+    }
+
+    fn arm_queue_timer(&mut self) {
+        if !self.is_queue_timer_armed && self.core.num_queued() > 0 {
+            self.is_queue_timer_armed = true;
+            self.schedule(QUEUE_TICK_INTERVAL, ShardMsg::TickQueues);
+        }
+    }
+
+    fn update_ownership(&mut self, now: Duration) {
+        let shared = &self.shared;
+        if !shared.standing.is_warm() {
+            if !is_ready(&shared.view, &shared.knowledge, shared.rules.joins) {
+                if now < self.warmup_deadline {
+                    return self.schedule(WARM_LOOK, ShardMsg::UpdateOwnership);
+                }
+                tracing::info!("router warm-up timed out; taking slots with an incomplete KV index");
+            }
+            shared.standing.warm();
+            shared.publish();
+        }
+        self.core.update_catalog(shared.view.catalog());
+        if shared.standing.wish(self.core.update_partitions(shared.rules.spread, now)) {
+            shared.publish();
+        }
+        self.schedule(WINDOW, ShardMsg::UpdateOwnership);
+    }
+
+    fn handle_query(&self, query: ShardQuery, now: Duration) {
+        // Sending fails only if the caller has stopped waiting.
+        match query {
+            ShardQuery::Explain(request, reply) => reply.send(self.core.explain(request)).ok(),
+            ShardQuery::RecentDecisions(count, reply) => reply.send(self.core.recent_decisions(count, now)).ok(),
+            ShardQuery::Traffic(reply) => reply.send(self.core.traffic()).ok(),
+        };
+    }
+
+    fn apply_effect(&mut self, effect: Effect, now: Duration) -> Result<(), ActorProcessingErr> {
+        match effect {
+            Effect::Routed(id, Assignment { decision, record, queue_time }) => {
+                let Decision { worker, incarnation, hit_blocks, source, .. } = decision;
+                metrics::counter!(Metric::RouterHitPredicted.name()).increment(u64::from(hit_blocks));
+                if let Some(queue_time) = queue_time {
+                    metrics::histogram!(Metric::RouterQueueWait.name()).record(queue_time.as_secs_f64());
+                }
+                let reply = RouteReply { worker, incarnation, hit_blocks, source, receipt: record.map(|record| *record) };
+                if !self.streams.send(id, rmp_serde::to_vec(&reply)?.into()) {
+                    self.release(id, now);
+                    self.publish_gauges();
+                }
+            }
+            Effect::Queued(id) => {
+                self.streams.send(id, Bytes::new());
+                self.arm_queue_timer();
+            }
+            Effect::Rejected(id, rejection) => self.streams.fail(id, to_fault(rejection)),
+            Effect::Migrate(id, shift) => {
+                metrics::counter!(Metric::RouterRebalanced.name()).increment(1);
+                tracing::info!(from_ms = shift.from_ms, to_ms = shift.to_ms, "migrating a request to rebalance load");
+                self.streams.send(id, Bytes::from_static(LEAVE));
+            }
+            Effect::BreakerOpened => self.record_breaker_transition("open", now),
+            Effect::BreakerClosed => self.record_breaker_transition("closed", now),
+            Effect::RegretUpdated(model, regret) => publish_regret(&model, regret),
+        }
+        Ok(())
+    }
+
+    /// Sends `message` to this actor once, after `delay`.
+    fn schedule(&self, delay: Duration, message: ShardMsg) {
+        let mailbox = self.mailbox.clone();
+        self.tasks.tasks().spawn(async move {
+            tokio::time::sleep(delay).await;
+            mailbox.cast(message).ok();
+        });
+    }
+
+    fn publish_gauges(&self) {
+        self.shared.set_gauges(self.core.num_reservations(), self.core.num_running(), self.core.num_queued());
+    }
+
+    fn record_breaker_transition(&self, to: &'static str, now: Duration) {
+        metrics::counter!(Metric::RouterBreakerTurns.name(), "to" => to).increment(1);
+        self.publish_open_breakers(now);
+    }
+
+    fn publish_open_breakers(&self, now: Duration) {
+        metrics::gauge!(Metric::RouterBreakersOpen.name()).set(self.core.num_open_breakers(now) as f64);
+    }
+}
+
+impl Drop for ShardState {
+    fn drop(&mut self) {
+        self.shared.set_gauges(0, 0, 0);
+    }
+}
+
+impl Caches for Knowledge {
+    fn overlaps(&self, chain: &[BlockHash]) -> Vec<Overlap> {
+        Self::overlaps(self, chain)
+    }
+
+    fn who(&self, holder: Holder) -> Option<WorkerId> {
+        Self::who(self, holder)
+    }
+
+    fn gave(&self, decision: &Decision, chain: &[BlockHash], blocks_max: u32) {
+        Self::gave(self, &decision.worker, decision.incarnation, chain, blocks_max);
+    }
+}
+
+fn publish_regret(model: &ModelId, regret: Regret) {
+    let gauges = [
+        (Metric::RouterRegret, regret.regret_ms),
+        (Metric::RouterTtftError, regret.error_ms),
+        (Metric::RouterTtftBias, regret.bias_ms),
+    ];
+    for (metric, ms) in gauges {
+        metrics::gauge!(metric.name(), "model" => model.to_string()).set(ms / 1e3);
+    }
+}

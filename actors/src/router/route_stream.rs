@@ -1,0 +1,143 @@
+//! The server side of route streams.
+//!
+//! The actor keeps each stream's sending half and writes to it without blocking. One task per stream reads the other
+//! half and turns frames and the end of the stream into messages.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use starling_cluster::supervision::Handle;
+use starling_cluster::supervision::Tasks;
+use starling_cluster::transport::stream::Acceptor;
+use starling_cluster::transport::stream::Fault;
+use starling_cluster::transport::stream::StreamRx;
+use starling_cluster::transport::stream::StreamTx;
+use starling_metrics::Metric;
+use starling_protocol::decision::Outcome;
+use starling_protocol::generate::NO_DEADLINE;
+use starling_protocol::routing::RouteNote;
+use starling_router::core::RouteId;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::message::PendingStream;
+use super::message::ShardMsg;
+use super::rejection::NO_SPARE_CAPACITY;
+
+/// How long a reservation may outlive its request's deadline if the client never closes the stream.
+const DEADLINE_GRACE: Duration = Duration::from_secs(5);
+
+/// Progress messages forwarded per stream: enough for `Admitted`, `Prefilled` and `Failed`. The rest are dropped.
+const MAX_PROGRESS_MESSAGES: usize = 3;
+
+/// The route streams of one run of the actor.
+pub(super) struct RouteStreams {
+    mailbox: Handle<ShardMsg>,
+    tasks: Tasks,
+    next_id: u64,
+    /// The stream of the `Route` message being handled.
+    pending: Option<(RouteId, PendingStream)>,
+    open: HashMap<RouteId, StreamTx>,
+}
+
+impl RouteStreams {
+    pub(super) fn new(mailbox: Handle<ShardMsg>, tasks: Tasks) -> Self {
+        Self { mailbox, tasks, next_id: 0, pending: None, open: HashMap::new() }
+    }
+
+    /// Assigns an ID to a new stream, which must be accepted or failed before the next one is registered.
+    pub(super) fn register(&mut self, stream: PendingStream) -> RouteId {
+        let id = RouteId(self.next_id);
+        self.next_id += 1;
+        self.pending = Some((id, stream));
+        id
+    }
+
+    /// Sends a frame, accepting the stream with it if necessary. An empty frame means that the request is queued.
+    /// Returns `false` if the client is gone or not reading.
+    pub(super) fn send(&mut self, id: RouteId, frame: Bytes) -> bool {
+        let Some(stream) = self.take_pending(id) else {
+            return self.open.get(&id).is_some_and(|tx| tx.try_send(frame).is_ok());
+        };
+        count_decision(if frame.is_empty() { "queued" } else { "routed" });
+        let guard = ReleaseGuard { mailbox: self.mailbox.clone(), id, outcome: None, permit: Some(stream.permit) };
+        let Some((tx, rx)) = stream.acceptor.accept(frame) else { return false };
+        self.open.insert(id, tx);
+        self.tasks.spawn(read_progress(guard, rx, stream.time_left))
+    }
+
+    pub(super) fn fail(&mut self, id: RouteId, fault: Fault) {
+        if let Some(stream) = self.take_pending(id) {
+            reject(stream.acceptor, fault);
+        } else if let Some(tx) = self.open.remove(&id) {
+            tx.fail(fault);
+        }
+    }
+
+    pub(super) fn close(&mut self, id: RouteId) {
+        if let Some(tx) = self.open.remove(&id) {
+            tx.end();
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn broadcast(&self, frame: &Bytes) {
+        for tx in self.open.values() {
+            tx.try_send(frame.clone()).ok();
+        }
+    }
+
+    fn take_pending(&mut self, id: RouteId) -> Option<PendingStream> {
+        self.pending.take_if(|(pending, _)| *pending == id).map(|(_, stream)| stream)
+    }
+}
+
+/// Rejects a stream that has not been accepted and counts the outcome.
+pub(super) fn reject(acceptor: Acceptor, fault: Fault) {
+    let is_best_effort = fault.param.as_deref() == Some(NO_SPARE_CAPACITY);
+    count_decision(if is_best_effort { NO_SPARE_CAPACITY } else { fault.kind.label() });
+    acceptor.reject(fault);
+}
+
+fn count_decision(outcome: &'static str) {
+    metrics::counter!(Metric::RouterDecisions.name(), "outcome" => outcome).increment(1);
+}
+
+/// Sends [`ShardMsg::Release`] when dropped.
+struct ReleaseGuard {
+    mailbox: Handle<ShardMsg>,
+    id: RouteId,
+    outcome: Option<Outcome>,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Drop for ReleaseGuard {
+    fn drop(&mut self) {
+        if let Some(permit) = self.permit.take() {
+            // If the actor has stopped, its reservations are already gone.
+            self.mailbox.cast(ShardMsg::Release { id: self.id, outcome: self.outcome, _permit: permit }).ok();
+        }
+    }
+}
+
+/// Forwards the client's progress frames until the stream ends.
+async fn read_progress(mut guard: ReleaseGuard, mut rx: StreamRx, time_left: Duration) {
+    let read = async {
+        let mut forwarded = 0;
+        while let Some(Ok(frame)) = rx.recv().await {
+            match rmp_serde::from_slice(&frame) {
+                // The client closes the stream next, so the outcome is sent with the release to save a message.
+                Ok(RouteNote::Ended(outcome)) => guard.outcome = Some(outcome),
+                Ok(progress) if forwarded < MAX_PROGRESS_MESSAGES => {
+                    forwarded += 1;
+                    guard.mailbox.cast(ShardMsg::Progress(guard.id, progress)).ok();
+                }
+                Ok(_) => {}
+                Err(error) => tracing::debug!(%error, "ignoring malformed progress frame"),
+            }
+        }
+    };
+    if tokio::time::timeout(time_left.saturating_add(DEADLINE_GRACE).min(NO_DEADLINE), read).await.is_err() {
+        tracing::debug!("releasing a reservation that outlived its request's deadline");
+    }
+}
