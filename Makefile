@@ -1,8 +1,8 @@
 # `make up` builds everything and starts a node; `make test` runs every test. `make help` lists the other targets.
-.PHONY: up test chaos valgrind miri model bench lint fmt doc ci help
+.PHONY: up test chaos valgrind miri model bench lint fmt doc docs-reference ci help
 
 help:           ## list the targets
-	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
+	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 16
 
 up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed to `starling up`
 	@scripts/up.sh $(ARGS)
@@ -44,6 +44,9 @@ fmt:            ## format the Rust code
 
 doc:            ## build the documentation; warnings are errors
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+
+docs-reference: ## Regenerate the settings and metrics references
+	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --test reference_docs
 
 ci:             ## run the CI pipeline
 	bash .ci/run

@@ -40,7 +40,7 @@ spec:
     metadata:
       labels: {app: starling}
     spec:
-      # Longer than drain-secs, so that requests in flight can finish.
+      # Longer than drain-timeout-secs, so that requests in flight can finish.
       terminationGracePeriodSeconds: 60
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
       # Keeps injected variables such as STARLING_SERVICE_HOST apart from the STARLING_* settings.

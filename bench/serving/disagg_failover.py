@@ -11,7 +11,7 @@ import threading
 
 from harness import REMOTE_PREFILLS, Cluster, count_equal, print_machine, serving_parser
 
-OPEN_LEASES = "starling_transfer_tickets_open"
+OPEN_LEASES = "starling_transfer_leases_open"
 # Signals for the prefill node, with their delay in seconds from the start of the request.
 FAULTS = [(signal.SIGKILL, delay) for delay in (0.15, 0.35, 0.55, 0.75)] + [
     (signal.SIGSTOP, delay) for delay in (0.3, 0.6)

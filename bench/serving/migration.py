@@ -25,7 +25,7 @@ from harness import (
     wait_for,
 )
 
-PAUSE = "starling_worker_move_pause_seconds"
+PAUSE = "starling_worker_migration_pause_seconds"
 ROLE_PROPAGATION_S = 1
 
 

@@ -183,7 +183,7 @@ def main():
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with Cluster(args.binary) as cluster:
         cluster.add_gateway(*cluster.use_api_keys(f"{QUIET_KEY} tenant=quiet", f"{NOISY_KEY} tenant=noisy"))
-        cluster.add_node("workers", "--engine", "simulated", "--served-name", MODEL, "--workers", "2")
+        cluster.add_node("workers", "--engine", "simulated", "--served-model-name", MODEL, "--workers", "2")
         cluster.wait_ready(2)
         numbers = itertools.count()
         measure(cluster, 1, numbers)  # Warm-up.

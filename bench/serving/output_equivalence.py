@@ -19,9 +19,9 @@ from harness import (
     serving_parser,
 )
 
-HOST_BLOCKS = 'starling_transfer_raised_blocks_total{outcome="host"}'
+HOST_BLOCKS = 'starling_transfer_onboarded_blocks_total{outcome="host"}'
 DISK_BLOCKS = "starling_kv_tier_fetched_blocks_total"
-KV_CACHE = ["--kv-mib", 256]
+KV_CACHE = ["--kv-cache-memory-mib", 256]
 MIGRATION_BATCH = 8
 # Generations must run long enough to be migrated.
 MIGRATION_MIN_TOKENS = 48
@@ -77,7 +77,7 @@ def run_migration(cluster, prompts, max_tokens):
 
 
 def run_disk(cluster, prompts, max_tokens):
-    flags = ["--kv-disk", cluster.directory / "kv", "--kv-disk-size", "8GiB", *KV_CACHE]
+    flags = ["--kv-disk-dir", cluster.directory / "kv", "--kv-disk-size", "8GiB", *KV_CACHE]
     cluster.add_worker("w0", *flags)
     cluster.wait_ready(1)
     for prompt in prompts:
@@ -108,7 +108,7 @@ def run_peer_device(cluster, prompts, max_tokens):
 
 
 def run_peer_host(cluster, prompts, max_tokens):
-    start_peers(cluster, "--kv-mib", 64, "--kv-host", "4GiB")
+    start_peers(cluster, "--kv-cache-memory-mib", 64, "--kv-host-size", "4GiB")
     # The extra prompts evict the measured ones from the device to host memory.
     for prompt in prompts + [random_prompt(280, 9_000 + index) for index in range(20)]:
         cluster.complete(prompt, 1, worker="producer")
@@ -138,7 +138,7 @@ def main():
         flags += ["--model", args.model]
     if args.engine == "simulated":
         # Simulated output depends on the KV bytes. A small token budget makes prefill slower than a transfer.
-        flags += ["--engine", "simulated", "--batch-tokens-max", 64]
+        flags += ["--engine", "simulated", "--max-num-batched-tokens", 64]
     prompts = [random_prompt(272 + index * 37 % 16, 5_000 + index) for index in range(args.prompts)]
     with Cluster(args.binary, *flags) as cluster:
         cluster.add_worker("w0", *KV_CACHE)

@@ -37,7 +37,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--threads", type=int, default=1, help="per worker; do not oversubscribe the cores")
     args = parser.parse_args()
-    flags = ["--model", args.model, "--sequences-max", 1, "--kv-mib", 256, "--threads", args.threads]
+    flags = ["--model", args.model, "--max-num-seqs", 1, "--kv-cache-memory-mib", 256, "--threads", args.threads]
     with Cluster(args.binary, *flags) as cluster:
         cluster.add_worker("w0")
         cluster.add_worker("w1")

@@ -82,9 +82,9 @@ class VllmServer(Server):
         super().__init__([*command, "--kv-events-config", json.dumps(events)], subprocess.DEVNULL)
         self.url = f"http://127.0.0.1:{port}"
         self.node_flags = [
-            "--engine-events",
+            "--kv-events-endpoint",
             f"tcp://127.0.0.1:{events_port}",
-            "--engine-replay",
+            "--kv-events-replay-endpoint",
             f"tcp://127.0.0.1:{replay_port}",
         ]
 

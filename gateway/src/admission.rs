@@ -51,7 +51,7 @@ pub(crate) struct Ticket {
 impl Admission {
     pub(crate) fn new(limits: &Limits) -> Arc<Self> {
         Arc::new(Self {
-            permits: Quota::new(Resource { capacity: limits.requests_max, unit: "requests", flag: "requests-max" }),
+            permits: Quota::new(Resource { capacity: limits.requests_max, unit: "requests", flag: "max-concurrent-requests" }),
             memory: Quota::new(Resource { capacity: limits.request_memory, unit: "bytes", flag: "request-memory" }),
             in_flight: watch::Sender::new(0),
             draining: AtomicBool::new(false),

@@ -27,7 +27,7 @@ use crate::postprocess::FrameFault;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(crate) enum HttpFault {
     /// The body is over the limit.
-    #[error("the request body is larger than {limit} bytes (--body-size-max)")]
+    #[error("the request body is larger than {limit} bytes (--max-body-size)")]
     BodyTooLarge {
         /// The limit, decoded bytes.
         limit: usize,

@@ -14,13 +14,11 @@ Examples:
   starling actors
   starling actors --json | jq '[.actors[].restarts] | add'
 
-RESTARTS counts how often the supervisor started the actor again; MAILBOX is
-the number of messages that wait. OWNER is the node, or the node and the actor,
-that started it from elsewhere and takes it along when it ends. The asked node
-asks every member and names those that did not answer in time, on standard
-error (`missing` in JSON).
+RESTARTS counts supervisor restarts and MAILBOX counts queued messages. OWNER is
+the remote node or actor that spawned the actor and bounds its lifetime. Nodes
+that time out are listed on standard error (`missing` in JSON).
 
-Exit codes: 0 printed, 2 wrong command line, 3 no node answered.";
+Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
 /// List the actors of every node: kind, state, restarts, mailbox depth.
 #[derive(Debug, Args)]

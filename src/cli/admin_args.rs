@@ -15,16 +15,16 @@ use crate::node::data_dir;
 /// How long a node gets to answer. Longer than the time it gives the other members.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 
-/// Which node to ask, and how to print.
+/// Arguments shared by the admin subcommands.
 #[derive(Debug, Args)]
 pub(super) struct Inspect {
-    /// Ask the node at this cluster address instead of the one that runs here
+    /// Cluster address of the node to query [default: the local node]
     #[arg(long, value_name = "ADDR")]
     node: Option<String>,
-    /// Cluster key, for --node [default: the local node's key; variable STARLING_KEY_FILE]
+    /// Cluster key for --node [default: STARLING_KEY_FILE, or the local node's key]
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Data folder of the node to ask [default: searched below XDG_DATA_HOME/starling; variable STARLING_DATA_DIR]
+    /// Data directory of the node to query [default: STARLING_DATA_DIR, or found in XDG_DATA_HOME/starling]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Print JSON instead of a table

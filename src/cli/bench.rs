@@ -36,7 +36,7 @@ use crate::config::simulated_timing::timing;
 const EXAMPLES: &str = "\
 Examples:
   starling bench replay conversation_trace.jsonl --workers 8
-      Mooncake's trace at six loads, Starling beside four other policies
+      compare five policies on a Mooncake trace at six load levels
   starling bench replay TRACE --workers 8,32 --policy starling,dynamo --load 0.8,1.0 --json out.json --svg out.svg
   starling bench replay TRACE --speedup 1,2 --requests 3000
   starling bench replay TRACE --concurrency 256
@@ -44,25 +44,24 @@ Examples:
   starling bench replay --agentic 500 --rate 2 --workers 8
   starling bench replay --sessions 20000 --rate 50 --gateways 8 --kill-owner-at 60 --freeze-gateway-at 90:60
 
-The product's router, index, scheduler and block pool run on a virtual clock in
-front of simulated engines; only computation, wires and time are made up. The
-same flags give the same figures. `starling` asks one shard for all gateways;
-the other policies decide in each gateway, as routers elsewhere do.
+The production router, index, scheduler and block pool run on a virtual clock
+with simulated engines and networking. Results are deterministic. The `starling`
+policy uses one router shard for all gateways; other policies route per gateway.
 
-Columns: times in milliseconds; `ideal` is the p99 of time to first token if each
-request had an idle worker and one endless cache; `good` the share within
---slo-ttft-ms and --slo-itl-ms; `hit` the prompt tokens found in a cache, `next`
-the same of requests that go on from another; `cov` the spread of the workers'
-busy time; `regret` by how much another worker would have begun sooner, mean;
-`alone` decisions that gateways took without a shard.
+Columns (times in milliseconds):
+  ideal   p99 TTFT with idle workers and an unbounded shared cache
+  good    fraction of requests within --slo-ttft-ms and --slo-itl-ms
+  hit     prefix cache hit rate
+  next    prefix cache hit rate of follow-up requests
+  cov     coefficient of variation of worker busy time
+  regret  mean TTFT saving of the best alternative worker
+  alone   fallback decisions made without a router shard
 
-A load is a share of the capacity: requests a second under the policy dynamo
-when all traffic waits from the beginning.
+Load is relative to the saturation throughput of the `dynamo` policy.
 
-Exit codes: 0 done, 1 a request failed or a file cannot be read or written,
-2 wrong command line.";
+Exit codes: 0 success, 1 request or I/O failure, 2 usage error.";
 
-/// Measure routing without a cluster.
+/// Benchmark routing policies in simulation.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Bench {
@@ -72,89 +71,89 @@ pub(super) struct Bench {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Serve a trace, or made-up sessions or agents, in a simulated cluster
+    /// Replay a trace or a synthetic workload on a simulated cluster
     #[command(after_long_help = EXAMPLES)]
     Replay(Box<Replay>),
 }
 
-/// The flags.
+/// Arguments of `starling bench replay`.
 #[derive(Debug, Args)]
 struct Replay {
     /// Mooncake trace: JSON lines with timestamp, input_length, output_length, hash_ids
     #[arg(value_name = "TRACE", conflicts_with_all = ["sessions", "agentic"])]
     trace: Option<PathBuf>,
-    /// Make up so many conversations of several turns instead of a trace
-    #[arg(long, value_name = "N", conflicts_with = "agentic")]
+    /// Generate N multi-turn sessions instead of reading a trace
+    #[arg(long, value_name = "N", conflicts_with = "agentic", help_heading = "Workload")]
     sessions: Option<usize>,
-    /// Make up so many agents that branch instead of a trace
-    #[arg(long, value_name = "N")]
+    /// Generate N branching agent sessions instead of reading a trace
+    #[arg(long, value_name = "N", help_heading = "Workload")]
     agentic: Option<usize>,
-    /// Sessions or agents that begin in a second
-    #[arg(long, value_name = "R", default_value_t = 10.0)]
+    /// Session arrivals per second
+    #[arg(long, value_name = "R", default_value_t = 10.0, help_heading = "Workload")]
     rate: f64,
-    /// Turns of a session, mean
-    #[arg(long, value_name = "T", default_value_t = 4.0)]
+    /// Mean number of turns per session
+    #[arg(long, value_name = "T", default_value_t = 4.0, help_heading = "Workload")]
     turns: f64,
-    /// Engines; several run one after the other
-    #[arg(long, value_name = "N,..", value_delimiter = ',', default_value = "8")]
+    /// Worker counts to sweep
+    #[arg(long, value_name = "N,..", value_delimiter = ',', default_value = "8", help_heading = "Cluster")]
     workers: Vec<usize>,
-    /// Gateways; several run one after the other
-    #[arg(long, value_name = "G,..", value_delimiter = ',', default_value = "1")]
+    /// Gateway counts to sweep
+    #[arg(long, value_name = "G,..", value_delimiter = ',', default_value = "1", help_heading = "Cluster")]
     gateways: Vec<usize>,
     /// Policies: starling, dynamo, round-robin, random, p2c, least-loaded, session, prefix-hash
     #[arg(long, value_name = "P,..", value_delimiter = ',', value_parser = PolicyName::from_str,
-        default_value = "starling,dynamo,p2c,round-robin,prefix-hash")]
+        default_value = "starling,dynamo,p2c,round-robin,prefix-hash", help_heading = "Cluster")]
     policy: Vec<PolicyName>,
-    /// Arrivals as shares of the capacity [default for a trace: 0.5,0.7,0.8,0.9,1.0,1.2]
-    #[arg(long, value_name = "L,..", value_delimiter = ',', conflicts_with_all = ["speedup", "concurrency"])]
+    /// Arrival rates as fractions of capacity [default for a trace: 0.5,0.7,0.8,0.9,1.0,1.2]
+    #[arg(long, value_name = "L,..", value_delimiter = ',', conflicts_with_all = ["speedup", "concurrency"], help_heading = "Workload")]
     load: Vec<f64>,
-    /// Arrivals so many times as fast as the traffic says [default for sessions and agents: 1]
-    #[arg(long, value_name = "S,..", value_delimiter = ',', conflicts_with = "concurrency")]
+    /// Arrival rate multipliers [default for synthetic workloads: 1]
+    #[arg(long, value_name = "S,..", value_delimiter = ',', conflicts_with = "concurrency", help_heading = "Workload")]
     speedup: Vec<f64>,
-    /// Closed loop: so many requests at once, the next comes when one ends
-    #[arg(long, value_name = "N,..", value_delimiter = ',')]
+    /// Run closed-loop with N concurrent requests
+    #[arg(long, value_name = "N,..", value_delimiter = ',', help_heading = "Workload")]
     concurrency: Vec<usize>,
-    /// Only the first so many requests of the trace
-    #[arg(long, value_name = "N")]
+    /// Replay only the first N requests
+    #[arg(long, value_name = "N", help_heading = "Workload")]
     requests: Option<usize>,
-    /// A good answer begins within so many milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 2_000.0)]
+    /// SLO for time to first token
+    #[arg(long, value_name = "MS", default_value_t = 2_000.0, help_heading = "Report")]
     slo_ttft_ms: f64,
-    /// A good answer has at most so many milliseconds between tokens, mean
-    #[arg(long, value_name = "MS", default_value_t = 50.0)]
+    /// SLO for mean inter-token latency
+    #[arg(long, value_name = "MS", default_value_t = 50.0, help_heading = "Report")]
     slo_itl_ms: f64,
-    /// KV blocks of 16 tokens in each engine
-    #[arg(long, value_name = "N", default_value_t = 65_536)]
+    /// KV cache size per worker, in 16-token blocks
+    #[arg(long, value_name = "N", default_value_t = 65_536, help_heading = "Engine")]
     blocks: u32,
-    /// Sequences in a batch
-    #[arg(long, value_name = "N", default_value_t = 256)]
+    /// Maximum number of sequences per batch
+    #[arg(long = "max-num-seqs", alias = "sequences-max", value_name = "N", default_value_t = 256, help_heading = "Engine")]
     sequences_max: u32,
-    /// Tokens in a step
-    #[arg(long, value_name = "N", default_value_t = 8_192)]
+    /// Maximum number of tokens per engine step
+    #[arg(long = "max-num-batched-tokens", alias = "batch-tokens-max", value_name = "N", default_value_t = 8_192, help_heading = "Engine")]
     batch_tokens_max: u32,
-    /// How long steps take: published (the polynomial of Dynamo's mock engine), terms, or a TOML file of rates
-    #[arg(long, value_name = "NAME|FILE", default_value = "published")]
+    /// Step latency model: dynamo (the polynomial of Dynamo's mock engine), analytical or a TOML file
+    #[arg(long, value_name = "NAME|FILE", default_value = "dynamo", help_heading = "Engine")]
     timing: String,
-    /// From one node to another, microseconds
-    #[arg(long, value_name = "US", default_value_t = 200)]
+    /// One-way network latency in microseconds
+    #[arg(long, value_name = "US", default_value_t = 200, help_heading = "Cluster")]
     link_us: u64,
-    /// Within so many milliseconds all gateways hear of a dead router once one has
-    #[arg(long, value_name = "MS", default_value_t = 200)]
+    /// Time for a router failure to propagate to all gateways
+    #[arg(long, value_name = "MS", default_value_t = 200, help_heading = "Cluster")]
     gossip_ms: u64,
-    /// At this second the router that owns the shard dies (policy starling, at least two gateways)
-    #[arg(long, value_name = "SECS")]
+    /// Kill the router that owns the shard at this time (requires the starling policy and two or more gateways)
+    #[arg(long, value_name = "SECS", help_heading = "Fault injection")]
     kill_owner_at: Option<f64>,
-    /// From this second on a gateway stands still for so many seconds (at least two gateways)
-    #[arg(long, value_name = "SECS:FOR", value_parser = freeze)]
+    /// Pause a gateway at SECS for FOR seconds (requires two or more gateways)
+    #[arg(long, value_name = "SECS:FOR", value_parser = freeze, help_heading = "Fault injection")]
     freeze_gateway_at: Option<(f64, f64)>,
-    /// Of all random choices
-    #[arg(long, value_name = "N", default_value_t = 1)]
+    /// Random seed
+    #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Workload")]
     seed: u64,
-    /// Write all figures as JSON
-    #[arg(long, value_name = "FILE")]
+    /// Write the results as JSON
+    #[arg(long, value_name = "FILE", help_heading = "Report")]
     json: Option<PathBuf>,
-    /// Draw time to first token against load
-    #[arg(long, value_name = "FILE")]
+    /// Plot TTFT against load as SVG
+    #[arg(long, value_name = "FILE", help_heading = "Report")]
     svg: Option<PathBuf>,
 }
 

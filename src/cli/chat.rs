@@ -26,40 +26,40 @@ Examples:
   git diff | starling chat --system 'Summarise this change in one sentence.'
   starling chat --url http://10.0.0.5:8000 --model my-model
 
-Keys: Ctrl-C ends the answer and keeps the conversation, Ctrl-D ends the program.
-Without -m and without a terminal the whole standard input is one message.
+Ctrl-C cancels the current response and Ctrl-D exits. Without -m, piped standard
+input is sent as a single message.
 
-Exit codes: 0 done, 1 the gateway refused or failed, 3 no gateway answered.";
+Exit codes: 0 success, 1 request failed, 3 no gateway reachable.";
 
-/// Chat with the model; the answer appears as it is computed.
+/// Chat with a model, streaming its responses.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Chat {
-    /// Ask this and end, instead of a conversation
+    /// Send one message and exit
     #[arg(short, long, value_name = "TEXT")]
     message: Option<String>,
-    /// A system message before the first one
+    /// System prompt
     #[arg(long, value_name = "TEXT")]
     system: Option<String>,
-    /// 0 always takes the likeliest token, 2 is wild
+    /// Sampling temperature; 0 is greedy
     #[arg(long, value_name = "0..2")]
     temperature: Option<f32>,
-    /// Longest answer in tokens
+    /// Maximum number of output tokens
     #[arg(long, value_name = "N", default_value_t = 1024)]
     max_tokens: u32,
-    /// Which model [default: the first that the gateway lists]
+    /// Model name [default: the first model that the gateway lists]
     #[arg(long)]
     model: Option<String>,
-    /// The gateway [default: the one of the node that runs here]
+    /// Gateway URL [default: the local node's gateway]
     #[arg(long, value_name = "URL")]
     url: Option<String>,
-    /// Key for a gateway that asks for one
+    /// API key
     #[arg(long, value_name = "KEY", env = "STARLING_API_KEY", hide_env_values = true)]
     api_key: Option<String>,
-    /// Data folder of the node that runs here
+    /// Data directory of the local node
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Print time to first token, tokens and tokens per second after each answer, on standard error
+    /// Print TTFT, token count and throughput to standard error after each response
     #[arg(long)]
     stats: bool,
 }

@@ -16,23 +16,22 @@ Examples:
   starling config --config node.toml --workers 4
   starling config --join --json
 
-A file has one key per flag, with the flag's name:
+The configuration file has one key per flag:
   http = \"0.0.0.0:8000\"
   workers = 4
   role = [\"router\", \"gateway\"]
-The policy is a preset's name, or a table of parts whose costs are added up:
+The routing policy is a preset name or a table of filters, scorers and a picker:
   [policy]
   filters = [{ name = \"topology\", label = \"zone\", prefer = true }]
-  scorers = [{ name = \"prefix\" }, { name = \"fill\", weight = 0.5 }]
+  scorers = [{ name = \"prefix\" }, { name = \"batch-utilization\", weight = 0.5 }]
   picker = { name = \"softmin\", temperature = 0.1 }
 
-Order: default, then file, then environment (STARLING_WORKERS=4), then flag; the
-last one wins. An unknown key is refused. Secrets are never settings: `key-file`
-names the file, and its content is never printed.
+Flags override environment variables, which override the file. Unknown keys are
+rejected. Secrets are read from separate files and are never printed.
 
-Exit codes: 0 printed, 2 a value is wrong.";
+Exit codes: 0 success, 2 invalid configuration.";
 
-/// Print the settings a node would start with, and where each comes from.
+/// Print the effective configuration and the source of each value.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct ShowConfig {

@@ -7,7 +7,7 @@ use super::error::Failure;
 use super::admin_args::Inspect;
 use crate::admin::op;
 
-/// Cause faults on purpose.
+/// Inject faults to test supervision.
 #[derive(Debug, Args)]
 pub(super) struct Debug {
     #[command(subcommand)]
@@ -16,7 +16,7 @@ pub(super) struct Debug {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Make an actor of the asked node panic while it handles its next message; `starling actors --json` prints paths
+    /// Make an actor panic on its next message; `starling actors --json` lists actor paths
     Panic {
         /// The actor's path
         path: String,

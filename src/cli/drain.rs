@@ -12,23 +12,22 @@ use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:
-  starling drain host-a/0           waits until the worker has no request any more
-  starling drain host-a/0 --wait 0  returns at once
+  starling drain host-a/0           wait until the worker is idle
+  starling drain host-a/0 --wait 0  return immediately
 
-Workers are named NODE/INDEX; `starling instances` shows their nodes and states.
-Requests that run there go on at another worker of the same model from the token they are at;
-those that no other worker takes end where they are. Clients notice neither. A drained worker stays
-so until its process is started again.
+`starling instances` lists workers and their states. Running requests migrate to
+another worker of the same model, or finish in place if none accepts them.
+A worker stays drained until its process restarts.
 
-Exit codes: 0 drained, 1 not drained in time or no such worker, 2 wrong command line, 3 no node answered.";
+Exit codes: 0 success, 1 timeout or unknown worker, 2 usage error, 3 no node reachable.";
 
-/// Rid a worker of its requests: it takes nothing new, what runs goes on elsewhere.
+/// Drain a worker: stop admitting requests and migrate the running ones.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Drain {
     /// The worker, as NODE/INDEX
     worker: String,
-    /// Seconds to wait until it has no request any more
+    /// Maximum time to wait for the drain to complete
     #[arg(long, default_value_t = 30, value_name = "SECS")]
     wait: u64,
     #[command(flatten)]

@@ -10,26 +10,26 @@ use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:
-  starling fault host-a/0 hang            its next step does not come back
-  starling fault host-a/0 none            and now it does
-  starling fault host-a/1 crash           its next step panics, once; the worker starts again
-  starling fault host-b/0 slow=5          its steps take five times as long, up to 1000
-  starling fault host-b/0 reject          it refuses new requests as if its queue were full
-  starling fault host-b/1 wrong-events    what it tells routers of its cache is wrong
-  starling fault host-b/1 say=39,72       every answer is these tokens, here the two letters of Hi
+  starling fault host-a/0 hang           block the next engine step
+  starling fault host-a/0 none           clear the fault
+  starling fault host-a/1 crash          panic once; the worker restarts
+  starling fault host-b/0 slow=5         multiply step latency by 5 (at most 1000)
+  starling fault host-b/0 reject         reject new requests as overloaded
+  starling fault host-b/1 wrong-events   publish incorrect KV cache events
+  starling fault host-b/1 output=39,72   respond with these token IDs
 
-Workers are named NODE/INDEX; only those that were started with --engine simulated fail on command,
-at once with --fault. The fault lasts until there is another one, or the worker's process ends.
+Requires --engine simulated. A fault lasts until it is replaced or the process
+exits. Use --fault to inject one at startup.
 
-Exit codes: 0 changed, 1 no such worker or a real engine, 2 wrong command line, 3 no node answered.";
+Exit codes: 0 success, 1 unknown or non-simulated worker, 2 usage error, 3 no node reachable.";
 
-/// Make a simulated engine fail: hang, crash, slow=FACTOR, reject, wrong-events, say=IDS; none ends it.
+/// Inject a fault into a simulated engine.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct SetFault {
     /// The worker, as NODE/INDEX
     worker: String,
-    /// none, hang, crash, slow=FACTOR, reject, wrong-events or say=IDS
+    /// none, hang, crash, slow=FACTOR, reject, wrong-events or output=IDS
     fault: Fault,
     #[command(flatten)]
     inspect: Inspect,

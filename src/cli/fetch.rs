@@ -10,26 +10,25 @@ use crate::node::load_progress::LoadProgress;
 
 const EXAMPLES: &str = "\
 Examples:
-  starling fetch                                     the default model
+  starling fetch                           the default model
   starling fetch HuggingFaceTB/SmolLM2-360M-Instruct
-  starling fetch ORG/NAME@v1.0                       a branch, a tag or a commit
-  starling fetch --engine vllm ORG/NAME              its tokenizer alone
+  starling fetch ORG/NAME@v1.0             a branch, tag or commit
+  starling fetch --engine vllm ORG/NAME    the tokenizer only
 
-For images and machines without network: what is in the cache is used as it is,
-and the hub is not asked. The cache is that of the hub's own tools; HF_HOME,
-HF_HUB_CACHE, HF_TOKEN, HF_ENDPOINT and HF_HUB_OFFLINE mean what they mean there.
-A download that broke off is gone on with.
+Models are stored in the standard Hugging Face cache and then load offline.
+HF_HOME, HF_HUB_CACHE, HF_TOKEN, HF_ENDPOINT and HF_HUB_OFFLINE are honored.
+Interrupted downloads resume.
 
-Prints the folder. Exit codes: 0 it is there, 1 failed, 2 no such name.";
+Exit codes: 0 success, 1 download failed, 2 invalid model name.";
 
-/// Bring a model from the Hugging Face hub, once, and print its folder.
+/// Download a model from the Hugging Face Hub and print its directory.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Fetch {
     /// ORG/NAME or ORG/NAME@REVISION
     #[arg(default_value = DEFAULT_MODEL)]
     model: String,
-    /// The engine it is for: all but the embedded one need no weights
+    /// Target engine; weights are downloaded only for the embedded engine
     #[arg(long, default_value = "embedded", value_parser = ["embedded", "simulated", "vllm", "sglang", "llama.cpp", "openai"])]
     engine: String,
 }

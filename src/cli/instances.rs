@@ -14,13 +14,12 @@ Examples:
   starling instances
   starling instances --json | jq '[.[] | select(.lifecycle == \"serving\")] | length'
 
-An instance takes requests when its life is `serving` and its node is alive, as a
-last resort also when its node is suspect.
-Workers of one model with different weights, templates or context lengths have
-different versions, which share the traffic by capacity.
-Lives: joining, warming, serving, draining, drained, gone.
+Lifecycle states: joining, warming, serving, draining, drained, gone. Requests go
+to `serving` instances on live nodes, and to suspect nodes only as a last resort.
+Workers of one model with different weights, templates or context lengths are
+different versions, which share traffic in proportion to capacity.
 
-Exit codes: 0 printed, 2 wrong command line, 3 no node answered.";
+Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
 /// List the instances of the cluster: workers, routers, gateways and registered services.
 #[derive(Debug, Args)]

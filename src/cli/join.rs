@@ -10,34 +10,33 @@ use crate::config::Config;
 const EXAMPLES: &str = "\
 Examples:
   starling join 127.0.0.1:7400
-      a worker beside `starling up` on the same machine
+      add a worker on the same machine as `starling up`
   starling join 10.0.0.5:7400 10.0.0.6:7400 --key-file KEY
-      on another machine; any one reachable seed will do
+      join from another machine; one reachable seed is enough
   starling join seeds.example.org:7400 --role router,gateway --http 0.0.0.0:8000
   starling join 127.0.0.1:7400 --role gateway
-      one more gateway, on a free port
+      add a gateway on a free port
 
-The key: --key-file or STARLING_KEY_FILE, else the key of a `starling up` on
-this machine. For another machine copy the file that `starling keys path` names
-on the first node, and keep its mode 0600.
+The cluster key defaults to that of `starling up` on this machine. On another
+machine, copy the file shown by `starling keys path` and keep its mode 0600.
 
-Seeds are tried for ever: a node may start before the nodes it joins. A seed is
-HOST:PORT (of a name all addresses are used, so one headless service or one DNS
-name can stand for all nodes) or file:PATH, a file with one seed a line. What is
-wrong with a seed is logged once. When it
-serves it prints one line to standard output for scripts:
+A seed is HOST:PORT or file:PATH (one seed per line). All addresses of a DNS name
+are used, so a headless service works. Seeds are retried indefinitely, so nodes
+can start in any order.
+
+When ready, the node prints one line to standard output:
   ready name=NAME node=HOST:PORT http=HOST:PORT model=MODEL workers=N
 
-Exit codes: 0 ended in order, 1 failed, 2 wrong command line or configuration.";
+Exit codes: 0 graceful shutdown, 1 failure, 2 usage or configuration error.";
 
-/// Start a node that joins a cluster by the address of any member.
+/// Start a node and join an existing cluster.
 ///
-/// By default it runs one worker on a free port. Several nodes on one machine need no flags: each takes its own data
-/// folder and its own ports. A node started again in its folder keeps its name.
+/// By default the node runs one worker. Nodes on the same machine get separate data directories and ports
+/// automatically. A node keeps its name when restarted with the same data directory.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Join {
-    /// Members to join by, each HOST:PORT or file:PATH; added to the setting `seeds`
+    /// Seed nodes, as HOST:PORT or file:PATH; added to --seeds
     #[arg(value_name = "SEED")]
     members: Vec<String>,
     #[command(flatten)]

@@ -21,36 +21,31 @@ use crate::node::data_dir::KEY_FILE;
 
 const EXAMPLES: &str = "\
 Examples:
-  starling keys path                    where the key of this machine's node lies
-  starling keys new /etc/starling/key   a key before the first node of a cluster
-  starling keys list                    which keys each node accepts and uses
+  starling keys path                    print the path of the local key file
+  starling keys new /etc/starling/key   generate a key for a new cluster
+  starling keys list                    list the keys of each node
 
-Replacing the key of a running cluster, without stopping anything:
-  starling keys add                     1. every node accepts a new key as well
-  starling keys use 1a2b3c4d            2. every node seals with it
-  starling keys remove 9f8e7d6c         3. no node accepts the old one any more
-Each step prints what every node holds before and after; * marks the key in
-use. A step that some node has not taken is made again with the same command.
-`use` waits for nobody: it is refused while a node does not hold the key, and
-`remove` while a node still seals with it or does not answer.
+To rotate the key without downtime:
+  starling keys add                     1. distribute a new key
+  starling keys use 1a2b3c4d            2. make it the active key
+  starling keys remove 9f8e7d6c         3. revoke the old key
+Each step is safe to repeat. `use` fails if any node lacks the key, and `remove`
+fails if any node still uses the key or is unreachable.
 
-Each node keeps the change in its key file, which it must be able to replace.
-A node that was off meanwhile is brought up to date when it joins, as long as
-it holds one key that is still accepted. Links made with a removed key take no
-new streams at once and end within a minute.
+Each node must be able to replace its key file. An offline node catches up when
+it rejoins, provided that one of its keys is still accepted. Links that use a
+removed key reject new streams immediately and close within a minute.
 
-The keys are 32 random bytes each. Whoever has one that is accepted can join,
-read and send everything, and take the others: after a theft make a new key,
-copy it to every node by hand and start them again. A key is never printed,
-never logged and never sent outside TLS; its id, 8 hex digits, is no secret.
+Any accepted key grants full cluster access, including to the other keys. After
+a compromise, generate a new key, copy it to every node manually and restart them.
+Keys are never printed, logged or sent outside TLS. Key IDs are not secret.
 
-Exit codes: 0 done, 1 failed or not taken by every node, 2 wrong command line,
-3 no node answered.";
+Exit codes: 0 success, 1 failed on at least one node, 2 usage error, 3 no node reachable.";
 
 /// The node tries each member three times, and twice over.
 const ANSWER_WITHIN: Duration = Duration::from_secs(40);
 
-/// Make a cluster key, say where it lies, and replace it in a running cluster.
+/// Generate, list and rotate cluster keys.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Keys {
@@ -60,37 +55,37 @@ pub(super) struct Keys {
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Print the path of the key file that the node of this machine uses
+    /// Print the path of the local node's key file
     Path {
-        /// Data folder of the node
+        /// Data directory of the node
         #[arg(long, value_name = "DIR")]
         data_dir: Option<PathBuf>,
     },
-    /// Write a new key to a file that does not exist yet, mode 0600
+    /// Generate a key file with mode 0600
     New {
-        /// The file
+        /// Output path; must not exist
         file: PathBuf,
     },
-    /// List the keys that each node accepts; * marks the one it uses
+    /// List the keys that each node accepts; * marks the active key
     List {
         #[command(flatten)]
         inspect: Inspect,
     },
-    /// Make every node accept one more key, a new one unless a file is given
+    /// Add a key to every node
     Add {
-        /// File with the key, as `starling keys new` makes it
+        /// Key file from `starling keys new` [default: generate a key]
         file: Option<PathBuf>,
         #[command(flatten)]
         inspect: Inspect,
     },
-    /// Make every node use a key that all of them hold
+    /// Activate a key on every node
     Use {
         /// The key's id, 8 hex digits
         id: String,
         #[command(flatten)]
         inspect: Inspect,
     },
-    /// Make every node refuse a key that none of them uses
+    /// Remove an inactive key from every node
     Remove {
         /// The key's id, 8 hex digits
         id: String,

@@ -15,15 +15,17 @@ Examples:
   starling kv
   starling kv --json | jq '.caches[] | select(.tier == \"disk\") | .faults'
 
-A worker computes on blocks of its device pool. What leaves it goes to the tiers
-below, when there are any (--kv-host, --kv-disk), and comes back when that is
-sooner than computing it. HIT of the device is the share of prompt tokens that
-were not computed, whatever tier they came from; HIT of a tier below is its share
-of the blocks that were not on the device. LOST counts blocks that made room or
-were not taken, FAULTS those that could not be read, were not as written, or
-could not be written; LATE requests that stopped waiting and computed.
+Blocks evicted from the device pool are offloaded to the host and disk tiers
+(--kv-host-size, --kv-disk-dir) and loaded back when that beats recomputing them.
 
-Exit codes: 0 printed, 2 wrong command line, 3 no node answered.";
+Columns:
+  HIT     device: fraction of prompt tokens served from any tier
+          host, disk: fraction of device misses served from this tier
+  LOST    blocks evicted or rejected
+  FAULTS  blocks with read, write or checksum errors
+  LATE    requests that timed out waiting for a tier and recomputed
+
+Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
 /// Show the KV caches of every worker: pools, tiers, hit rates, bandwidths.
 #[derive(Debug, Args)]

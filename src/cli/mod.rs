@@ -35,38 +35,35 @@ use clap::Subcommand;
 
 const EXAMPLES: &str = "\
 Examples:
-  starling up                            one node: gateway on 127.0.0.1:8000,
-                                         router, two workers
-  starling join 127.0.0.1:7400           one more worker on the same machine
-  starling up --bind 10.0.0.5:7400       a node that other machines can join
+  starling up                          start a gateway, a router and two workers
+  starling join 127.0.0.1:7400         add a worker on the same machine
+  starling up --bind 10.0.0.5:7400     start a node that other machines can join
   starling join 10.0.0.5:7400 --key-file KEY
-                                         a worker on another machine; KEY is a
-                                         copy of the first node's key file
-  starling nodes                         who is in the cluster
+                                       add a worker on another machine, using a
+                                       copy of the first node's key file
+  starling nodes                       list cluster members
   starling chat -m 'Why is the sky blue?'
-  starling bench replay TRACE            the router under recorded traffic, simulated
+  starling bench replay TRACE          replay a trace on a simulated cluster
 
 Exit codes:
-  0  done, or ended in order
-  1  failed; the reason is on standard error
-  2  the command line or the configuration is wrong
-  3  no running node answered
+  0  success or graceful shutdown
+  1  failure; see standard error
+  2  usage or configuration error
+  3  no node reachable
 
 Environment:
-  STARLING_<FLAG>  every flag of `up` and `join`, for example STARLING_WORKERS=4
-  STARLING_CONFIG  a TOML file with the same settings, like --config
+  STARLING_<FLAG>  any flag of `up` and `join`, for example STARLING_WORKERS=4
+  STARLING_CONFIG  TOML configuration file, like --config
   HF_TOKEN, HF_HOME, HF_HUB_CACHE, HF_ENDPOINT, HF_HUB_OFFLINE
-                   for models from the Hugging Face hub, as its own tools
-  NO_COLOR         no colours in the log
-  XDG_DATA_HOME    data lies in its folder starling (~/.local/share/starling)
-  Flags win over variables, variables over the file; `starling config` shows
-  the result and where each value came from.";
+                   standard Hugging Face Hub settings
+  NO_COLOR         disable colored logs
+  XDG_DATA_HOME    parent of the data directory (default: ~/.local/share)
+  Flags override environment variables, which override the configuration file.";
 
-/// Serves large language models from many machines as one system.
+/// Distributed LLM inference serving.
 ///
-/// Every node runs this one program. Nodes find each other by gossip, share a secret key, and divide three roles among
-/// them: a gateway speaks the OpenAI HTTP API, a router sends each prompt to the worker that already holds its
-/// beginning, a worker computes. One node can do all three.
+/// Nodes discover each other by gossip and authenticate with a shared key. Each node runs any of three roles: a gateway
+/// serves the OpenAI-compatible API, a router performs KV-aware routing, and a worker runs an inference engine.
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, after_long_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
@@ -163,6 +160,18 @@ mod tests {
         for verb in command.get_subcommands_mut().filter(|verb| !verb.is_hide_set()) {
             let help = verb.render_long_help().to_string();
             assert!(help.contains("Example"), "{} has no example", verb.get_name());
+        }
+    }
+
+    #[test]
+    fn former_flag_names_are_hidden_aliases() {
+        for setting in crate::config::settings::SETTINGS {
+            for alias in setting.aliases() {
+                let mut up = Cli::command().find_subcommand("up").unwrap().clone();
+                assert!(!up.render_long_help().to_string().contains(&format!("--{alias} ")), "{alias}");
+                let matches = up.try_get_matches_from(["up", &format!("--{alias}"), "77"]).unwrap();
+                assert_eq!(matches.get_one::<String>(setting.name).unwrap(), "77");
+            }
         }
     }
 }

@@ -25,17 +25,18 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
         let default = if JOIN { setting.join } else { setting.up };
         let default = default.trim_matches(['<', '>']);
         let long = format!(
-            "{}.\n\nMust be {}. Default: {default}. Variable: {}.",
+            "{}.\n\nMust be {}. Default: {default}. Environment: {}.",
             setting.help,
             setting.rule,
             setting.variable()
         );
         Arg::new(setting.name)
             .long(setting.name)
+            .aliases(setting.aliases())
             .value_name(setting.value)
             .help(format!("{} [default: {default}]", setting.help))
             .long_help(long)
-            .help_heading("Settings")
+            .help_heading(setting.topic)
             .action(if matches!(setting.name, "role" | "label") { ArgAction::Append } else { ArgAction::Set })
     }
 }
@@ -46,7 +47,7 @@ impl<const JOIN: bool> Args for NodeFlags<JOIN> {
             .long("config")
             .value_name("FILE")
             .value_parser(value_parser!(PathBuf))
-            .help("TOML file with settings, one key per flag; before STARLING_CONFIG");
+            .help("TOML configuration file with one key per flag; overrides STARLING_CONFIG");
         SETTINGS.iter().fold(command.arg(file), |command, setting| command.arg(Self::argument(setting)))
     }
 

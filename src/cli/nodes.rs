@@ -15,16 +15,18 @@ Examples:
   starling nodes --json | jq -r '.[] | select(.state != \"alive\") | .name'
   starling nodes --node 10.0.0.5:7400 --key-file KEY
 
-States: alive, suspect (failed a probe, may refute), unreachable (a member that
-the asked node cannot open a link to, or one that its links know in a later life
-than gossip does). A node that is down is not listed.
-A name followed by (also ADDRESS): another living process claims it too; give one of
-them another --name.
-Life: that of its liveliest instance; joining until its record has come.
+States (nodes that are down are not listed):
+  alive        responding to probes
+  suspect      failed a probe and has not yet refuted the suspicion
+  unreachable  no link can be opened, or gossip reports an outdated incarnation
 
-Exit codes: 0 printed, 2 wrong command line, 3 no node answered.";
+(also ADDRESS) marks a name conflict; restart one process with another --name.
+A node's lifecycle state is that of its most available instance, or `joining`
+until its discovery record arrives.
 
-/// List the members of the cluster, as one node sees them.
+Exit codes: 0 success, 2 usage error, 3 no node reachable.";
+
+/// List the cluster members known to a node.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Nodes {

@@ -17,24 +17,21 @@ const EXAMPLES: &str = "\
 Examples:
   starling plan
   starling plan --json | jq '.plans[] | {model, wanted: .outlook.wanted}'
-  starling up --planner act --planner-ttft-ms 300 --planner-max 6 \\
+  starling up --planner act --planner-ttft-ms 300 --planner-max-replicas 6 \\
       --planner-hook /usr/local/bin/scale-workers
 
-For each model one router plans, the first in rank of those that live; when it goes,
-the next one takes over and changes nothing at first. NEED is the number of workers
-that the load takes at the targets; USE the share of the workers' time that prompts
-take, and the share of the batch that keeps the target that answers take.
+One router is the planner leader for each model, with automatic failover. NEED is
+the number of workers required to meet the latency targets. USE is utilization:
+of worker time for prefill, and of the largest batch within the target for decode.
 
---planner advise, the default, shows decisions and touches nothing. With act the
-planner gives running workers other roles, when one side starves and the other does
-not; as many workers as are needed are started and stopped by the program of
---planner-hook, which gets what is wanted as JSON on its standard input. A worker is
-drained before it is stopped, and only one whose node has the role worker alone and
-no other worker (`--role worker --workers 1`) is.
+--planner advise (the default) only reports decisions. --planner act switches
+workers between prefill and decode, and scales them through --planner-hook.
+Scale-down drains a worker first and only stops nodes that were started with
+`--role worker --workers 1`.
 
-Exit codes: 0 printed, 2 wrong command line, 3 no node answered.";
+Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
-/// Show how many workers each model needs, by role, and what the planner decided.
+/// Show the desired replicas and autoscaling decisions for each model.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct ShowPlan {

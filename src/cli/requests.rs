@@ -16,18 +16,17 @@ Examples:
   starling requests --last 100 --json | jq '.requests[] | select(.outcome.ttft_ms > 500)'
   starling why $(starling requests --last 1 --json | jq -r '.requests[0].request')
 
-The newest decisions of all routers, newest first: where a request went, how many
-blocks of its prompt were expected in that worker's cache, the time to the first
-token as predicted and as it was. WAITED is the time in the router's queue. A
-request that goes on at another worker has a line for each.
+Lists the decisions of all routers, newest first, with the selected worker, the
+predicted cache hit, and the predicted and actual TTFT. WAITED is the time in the
+router queue. A request that migrated or failed over has one row per worker.
 
-Exit codes: 0 printed, 2 wrong command line, 3 no node answered.";
+Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
-/// Show the newest requests: where they went, what was expected and what came of it.
+/// List recent requests with their routing decisions and latencies.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Requests {
-    /// How many
+    /// Number of requests to show
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=200))]
     last: u32,
     #[command(flatten)]

@@ -10,18 +10,17 @@ use crate::admin::op;
 
 const EXAMPLES: &str = "\
 Examples:
-  starling role host-a/0 prefill    computes prompts for other workers from now on
-  starling role host-b/1 decode     answers; others compute its long prompts
-  starling role host-a/0 both       does both, as workers do by default
+  starling role host-a/0 prefill    run prefill for other workers
+  starling role host-b/1 decode     decode, using remote prefill for long prompts
+  starling role host-a/0 both       aggregated serving (the default)
 
-Workers are named NODE/INDEX; `starling instances` shows their nodes and roles.
-New requests see the new role within a second. Those that run at a worker whose new role is
-prefill go on at another worker that answers, when there is one, from the token they are at.
-The role lasts until the worker's process ends; --worker-role sets it at start.
+`starling instances` lists workers and their roles. A change takes effect within
+a second. Switching to prefill migrates running requests to another worker, if
+one is available. After a process restart, --worker-role applies again.
 
-Exit codes: 0 changed, 1 no such worker, 2 wrong command line, 3 no node answered.";
+Exit codes: 0 success, 1 unknown worker, 2 usage error, 3 no node reachable.";
 
-/// Give a worker another role: prefill, decode or both.
+/// Set a worker's role in disaggregated serving.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct SetRole {

@@ -14,30 +14,30 @@ const EXAMPLES: &str = "\
 Examples:
   starling up
   starling up --http 0.0.0.0:8000 --bind 10.0.0.5:7400
-      clients and other machines can reach it
+      accept remote clients and nodes
   starling up --model HuggingFaceTB/SmolLM2-360M-Instruct
-      from the Hugging Face hub, fetched once
-  starling up --model ~/models/Llama-3.2-1B.gguf --workers 1 --kv-mib 2048
-  starling up --kv-host 1GiB --kv-disk /var/cache/starling --kv-disk-size 50GiB
-      prompts' caches outlive the process
-  starling up --engine vllm --engine-url http://127.0.0.1:8001 --model ORG/NAME
-      --engine-events tcp://127.0.0.1:5557 --engine-replay tcp://127.0.0.1:5558
-      in front of a vLLM that runs already, for its tokenizer alone
+      serve a model from the Hugging Face Hub
+  starling up --model ~/models/Llama-3.2-1B.gguf --workers 1 --kv-cache-memory-mib 2048
+  starling up --kv-host-size 1GiB --kv-disk-dir /var/cache/starling --kv-disk-size 50GiB
+      offload the KV cache to host memory and disk
+  starling up --engine vllm --engine-url http://127.0.0.1:8001 --model ORG/NAME \\
+      --kv-events-endpoint tcp://127.0.0.1:5557 --kv-events-replay-endpoint tcp://127.0.0.1:5558
+      route to a running vLLM server
   starling up --engine simulated --http 127.0.0.1:0
-      no model is needed; any free port
+      run without a model, on a free port
 
-When it serves it prints one line to standard output for scripts:
+When ready, the node prints one line to standard output:
   ready name=NAME node=HOST:PORT http=HOST:PORT model=MODEL workers=N
 
-Ctrl-C or SIGTERM once: no new requests are taken, those in flight finish
-(at most --drain-secs), then the node leaves the cluster. Twice: at once.
+Ctrl-C or SIGTERM drains in-flight requests for up to --drain-timeout-secs and
+then leaves the cluster. A second signal exits immediately.
 
-Exit codes: 0 ended in order, 1 failed, 2 wrong command line or configuration.";
+Exit codes: 0 graceful shutdown, 1 failure, 2 usage or configuration error.";
 
-/// Start a node that does everything: gateway, router and workers.
+/// Start the first node of a cluster, with a gateway, a router and workers.
 ///
-/// The first node of a cluster. It makes the cluster key on its first start (`cluster.key` in the data folder, mode
-/// 0600), loads the model, and serves the OpenAI API on 127.0.0.1:8000. Other nodes join it with `starling join`.
+/// Generates the cluster key on first start (`cluster.key` in the data directory), loads the model and serves the
+/// OpenAI API on 127.0.0.1:8000. Add nodes with `starling join`.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Up {

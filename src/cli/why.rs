@@ -18,21 +18,18 @@ Examples:
   curl -si http://127.0.0.1:8000/v1/chat/completions ... | grep -i x-request-id
   starling why 6f1c9a0e5b7d4f2a8c3e1d0b9a876543
 
-Each decision with its cheapest candidates: blocks of the prompt expected in the
-worker's cache, what was in flight and queued there, and the cost by its terms
-(milliseconds, with the default policy). Then what really came of it. A router
-remembers its last 1,024 decisions for each model. The term load is what blocks
-on the worker's slower tiers take to the device, where that is sooner than
-computing them; what was assumed of these tiers is printed below.
+Shows the lowest-cost candidates of each routing decision, with their predicted
+cache hits, load and cost breakdown (milliseconds under the default policy),
+followed by the actual outcome. The `load` term is the time to load offloaded
+blocks. Each router retains its last 1,024 decisions per model.
 
-Exit codes: 0 printed, 1 no router remembers it, 2 wrong command line, 3 no node
-answered.";
+Exit codes: 0 success, 1 request not found, 2 usage error, 3 no node reachable.";
 
-/// Explain why a request went where it went.
+/// Explain the routing decision for a request.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct Why {
-    /// The request's id: 32 hex digits, as in the header x-request-id
+    /// Request ID from the x-request-id header (32 hex digits)
     request: RequestId,
     #[command(flatten)]
     inspect: Inspect,

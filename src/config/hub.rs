@@ -14,7 +14,7 @@ const ENDPOINT: &str = "https://huggingface.co";
 /// Longest wait that can be asked for.
 const WAIT_SECS_MAX: f64 = 86_400.0;
 
-/// What the settings `hub-endpoint` and `hub-cache` say, else what the variables say, else where the hub's tools look.
+/// What the settings `hub-endpoint` and `download-dir` say, else what the variables say, else where the hub's tools look.
 /// `None` when there is no home folder to put a cache into.
 pub(super) fn options(
     endpoint: Option<String>,

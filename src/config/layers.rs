@@ -12,6 +12,7 @@ use super::settings::SETTINGS;
 use super::settings::Setting;
 use super::settings::setting;
 use super::settings::suggest;
+use super::settings::variable_name;
 
 /// Where a value came from. Later ones win.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,12 +72,18 @@ pub(super) fn layer(
         }
     }
     for setting in SETTINGS {
-        let name = setting.variable();
-        if let Some(text) = variable(&name).filter(|text| !text.is_empty()) {
-            values.insert(setting.name, Value { text, source: Source::Environment(name) });
+        let mut defined = setting.names().map(variable_name).filter_map(|name| {
+            let text = variable(&name).filter(|text| !text.is_empty())?;
+            Some((name, text))
+        });
+        let Some((name, text)) = defined.next() else { continue };
+        if let Some((alias, _)) = defined.find(|(_, other)| *other != text) {
+            return Err(ConfigError::Together(format!("{name} conflicts with its alias {alias}; unset {alias}")));
         }
+        values.insert(setting.name, Value { text, source: Source::Environment(name) });
     }
     for (name, text) in flags {
+        let name = setting(name).map_or(*name, |known| known.name);
         values.insert(name, Value { text: text.clone(), source: Source::Flag });
     }
     Ok(values)
@@ -96,6 +103,9 @@ fn read_file(path: &std::path::Path, text: &str) -> Result<Vec<(&'static Setting
             );
             return Err(malformed(format!("unknown key `{key}`: {hint}")));
         };
+        if key != known.name && table.contains_key(known.name) {
+            return Err(malformed(format!("`{}` conflicts with its alias `{key}`; remove `{key}`", known.name)));
+        }
         let text = match value {
             // The one setting that may be a table; it is checked as a whole.
             toml::Value::Table(_) if known.name == "policy" => Some(value.to_string()),
@@ -137,13 +147,13 @@ mod tests {
 
     #[test]
     fn flags_beat_variables_beat_the_file_beats_defaults() {
-        let env = |name: &str| (name == "STARLING_WORKERS" || name == "STARLING_KV_MIB").then(|| "5".to_owned());
+        let env = |name: &str| (name == "STARLING_WORKERS" || name == "STARLING_KV_CACHE_MEMORY_MIB").then(|| "5".to_owned());
         let values =
-            layer(false, file("workers = 4\nkv-mib = 64\nthreads = 3"), &env, &[("workers", "6".into())]).unwrap();
+            layer(false, file("workers = 4\nkv-cache-memory-mib = 64\nthreads = 3"), &env, &[("workers", "6".into())]).unwrap();
         assert_eq!((values["workers"].text.as_str(), &values["workers"].source), ("6", &Source::Flag));
-        assert_eq!(values["kv-mib"].source, Source::Environment("STARLING_KV_MIB".into()));
+        assert_eq!(values["kv-cache-memory-mib"].source, Source::Environment("STARLING_KV_CACHE_MEMORY_MIB".into()));
         assert_eq!(values["threads"].source, Source::File("/etc/starling.toml".into()));
-        assert_eq!(values["waiting-max"].source, Source::Default);
+        assert_eq!(values["max-num-waiting-seqs"].source, Source::Default);
         assert!(!values.contains_key("model"), "derived values stay open");
     }
 
@@ -169,5 +179,31 @@ mod tests {
         let empty = |_: &str| Some(String::new());
         let values = layer(true, file("role = [\"router\", \"gateway\"]"), &empty, &[]).unwrap();
         assert_eq!(values["role"].text, "router,gateway");
+    }
+
+    #[test]
+    fn aliases_work_in_every_layer() {
+        for setting in SETTINGS {
+            for alias in setting.aliases() {
+                let env = |name: &str| (name == variable_name(alias)).then(|| "77".to_owned());
+                for values in [
+                    layer(false, file(&format!("{alias} = 77")), &none, &[]),
+                    layer(false, None, &env, &[]),
+                    layer(false, None, &none, &[(alias, "77".into())]),
+                ] {
+                    assert_eq!(values.unwrap()[setting.name].text, "77", "{alias}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn conflicting_name_and_alias_are_rejected() {
+        let alias = setting("max-num-seqs").unwrap().aliases().next().unwrap();
+        let both_keys = file(&format!("max-num-seqs = 1\n{alias} = 2"));
+        let distinct_values = |name: &str| Some(name.to_owned());
+        for result in [layer(false, both_keys, &none, &[]), layer(false, None, &distinct_values, &[])] {
+            assert!(result.unwrap_err().to_string().contains("conflicts with its alias"));
+        }
     }
 }

@@ -266,7 +266,7 @@ impl Config {
         let engine = read.engine()?;
         let embedded = roles.worker && engine == EngineKind::Embedded;
         let gateway_http = roles.gateway.then(|| SocketAddr::from(([127, 0, 0, 1], 0)));
-        let kv_mib = read.number("kv-mib", 8..=1_048_576)?;
+        let kv_mib = read.number("kv-cache-memory-mib", 8..=1_048_576)?;
         let server = read.server(engine)?;
         let workers = read.workers(server.is_some())?;
         let (sequences_max, batch_tokens_max) = read.batch(engine)?;
@@ -279,8 +279,8 @@ impl Config {
             advertise: read.advertise()?,
             http: read.http()?.unwrap_or(gateway_http),
             model: read.model()?.or_else(|| embedded.then(|| ModelSource::of(DEFAULT_MODEL))),
-            hub: hub::options(read.hub_endpoint()?, read.path("hub-cache")?, &variable),
-            served_name: read.parsed("served-name")?,
+            hub: hub::options(read.hub_endpoint()?, read.path("download-dir")?, &variable),
+            served_name: read.parsed("served-model-name")?,
             engine,
             server,
             kernel: read.kernel()?,
@@ -289,15 +289,15 @@ impl Config {
             workers: if roles.worker { narrow(workers) } else { 0 },
             threads: narrow(read.number("threads", 0..=1024)?),
             kv_bytes: narrow::<usize>(kv_mib).saturating_mul(1 << 20),
-            kv_host: read.bytes("kv-host", 0..=1 << 50)?,
-            kv_disk: read.path("kv-disk")?,
+            kv_host: read.bytes("kv-host-size", 0..=1 << 50)?,
+            kv_disk: read.path("kv-disk-dir")?,
             kv_disk_size: read.bytes("kv-disk-size", 1 << 20..=1 << 50)?,
             kv_transport: read.transport()?,
             ucx_lib: read.path("ucx-lib")?,
             sequences_max,
-            waiting_max: narrow(read.number("waiting-max", 1..=65_536)?),
+            waiting_max: narrow(read.number("max-num-waiting-seqs", 1..=65_536)?),
             batch_tokens_max,
-            drain: Duration::from_secs(read.number("drain-secs", 0..=86_400)?),
+            drain: Duration::from_secs(read.number("drain-timeout-secs", 0..=86_400)?),
             request_timeout_secs: read.number("request-timeout-secs", 0..=86_400)?,
             stream_idle_timeout_secs: read.number("stream-idle-timeout-secs", 1..=86_400)?,
             stream_buffer_size: narrow(read.bytes("stream-buffer-size", 0..=1 << 40)?),
@@ -305,7 +305,7 @@ impl Config {
             key_file: read.path("key-file")?,
             policy: read.policy()?,
             session_header: read.session_header()?,
-            tool_parser: read.parsed("tool-parser")?.unwrap_or_default(),
+            tool_parser: read.parsed("tool-call-parser")?.unwrap_or_default(),
             reasoning_parser: read.parsed("reasoning-parser")?.unwrap_or_default(),
             limits: read.limits()?,
             queue: read.queue()?,
@@ -331,7 +331,7 @@ impl Config {
             return wrong("role gateway needs an address: give --http ADDR, or leave the role out");
         }
         if self.batch_tokens_max < self.sequences_max {
-            return wrong("batch-tokens-max is below sequences-max: one step must hold one token of every sequence");
+            return wrong("max-num-batched-tokens is below max-num-seqs: one step must hold one token of every sequence");
         }
         if let (Some(bind), Some(advertise)) = (self.bind, self.advertise)
             && bind.is_ipv4() != advertise.is_ipv4()
@@ -339,7 +339,7 @@ impl Config {
             return wrong("bind and advertise are of different families: both IPv4 or both IPv6");
         }
         if self.planner.rules.min > self.planner.rules.max {
-            return wrong("planner-min is above planner-max: there must be room for as many workers as there must be");
+            return wrong("planner-min-replicas is above planner-max-replicas: there must be room for as many workers as there must be");
         }
         if !self.manner.adapters.is_empty() && self.engine != EngineKind::Simulated {
             return wrong(
@@ -370,7 +370,7 @@ impl Config {
                 path.display()
             )),
             (Some(ModelSource::Hub(model)), _) if self.hub.is_none() => wrong(format!(
-                "model: there is no folder to keep {model} in: neither HOME nor HF_HOME is set, so give --hub-cache DIR"
+                "model: there is no folder to keep {model} in: neither HOME nor HF_HOME is set, so give --download-dir DIR"
             )),
             _ => Ok(()),
         }
@@ -437,10 +437,10 @@ mod tests {
     #[test]
     fn a_model_is_a_path_that_exists_or_a_name_on_the_hub() {
         let model =
-            |text: &str| typed(false, &[("model", text), ("hub-cache", "/c")]).map(|config| config.model.unwrap());
+            |text: &str| typed(false, &[("model", text), ("download-dir", "/c")]).map(|config| config.model.unwrap());
         let hub = |text: &str| ModelSource::Hub(text.parse().unwrap());
         assert_eq!(model("org/name@v1").unwrap(), hub("org/name@v1"));
-        assert_eq!(typed(false, &[("hub-cache", "/c")]).unwrap().model, Some(hub(DEFAULT_MODEL)));
+        assert_eq!(typed(false, &[("download-dir", "/c")]).unwrap().model, Some(hub(DEFAULT_MODEL)));
         assert_eq!(model("src/config").unwrap(), ModelSource::Path("src/config".into()), "tests run beside it");
         for text in ["models/x.gguf", "./org/name", "name", "a/b/c"] {
             let error = model(text).unwrap_err().to_string();
@@ -459,13 +459,13 @@ mod tests {
 
     #[test]
     fn tiers_are_sized_with_units() {
-        let flags = [("engine", "simulated"), ("kv-host", "2 GiB"), ("kv-disk", "/tmp/x"), ("kv-disk-size", "100MiB")];
+        let flags = [("engine", "simulated"), ("kv-host-size", "2 GiB"), ("kv-disk-dir", "/tmp/x"), ("kv-disk-size", "100MiB")];
         let config = typed(false, &flags).unwrap();
         assert_eq!((config.kv_host, config.kv_disk_size), (2 << 30, 100 << 20));
         assert_eq!(config.kv_disk, Some(PathBuf::from("/tmp/x")));
         let config = typed(false, &[("engine", "simulated"), ("kv-transport", "ucx")]).unwrap();
         assert_eq!(config.kv_transport, Some(TransportKind::Ucx));
-        let config = typed(false, &[("engine", "simulated"), ("kv-host", "4096")]).unwrap();
+        let config = typed(false, &[("engine", "simulated"), ("kv-host-size", "4096")]).unwrap();
         assert_eq!(config.kv_transport, None);
         assert_eq!((config.kv_host, config.kv_disk), (4_096, None));
     }
@@ -477,12 +477,12 @@ mod tests {
         };
         let default = planner(&[]).unwrap();
         assert_eq!((default.rules.mode, default.hook), (Mode::Advise, None));
-        let hook = [("planner", "act"), ("planner-hook", "/bin/true"), ("planner-hook-secs", "5")];
+        let hook = [("planner", "act"), ("planner-hook", "/bin/true"), ("planner-hook-timeout-secs", "5")];
         let acting = planner(&hook).unwrap();
         assert_eq!((acting.rules.mode, acting.rules.max), (Mode::Act, 8));
         assert_eq!(acting.hook, Some(Hook { path: "/bin/true".into(), limit: Duration::from_secs(5) }));
-        let error = planner(&[("planner-min", "9")]).unwrap_err().to_string();
-        assert!(error.contains("planner-max"), "{error}");
+        let error = planner(&[("planner-min-replicas", "9")]).unwrap_err().to_string();
+        assert!(error.contains("planner-max-replicas"), "{error}");
     }
 
     #[test]
@@ -507,7 +507,7 @@ mod tests {
         let config = typed(false, &[vllm, url, ("model", path)]).unwrap();
         assert_eq!((config.workers, config.manner.kv_silent), (1, true));
         assert_eq!(config.server.unwrap().url.to_string(), "http://127.0.0.1:8001");
-        let events = ("engine-events", "tcp://127.0.0.1:5557");
+        let events = ("kv-events-endpoint", "tcp://127.0.0.1:5557");
         let config = typed(false, &[vllm, url, events, ("model", path)]).unwrap();
         assert!(!config.manner.kv_silent && config.server.unwrap().events.is_some());
         let error = |flags: &[(&'static str, &str)]| typed(false, flags).unwrap_err().to_string();
@@ -515,8 +515,8 @@ mod tests {
         assert!(error(&[vllm, url]).contains("--model"));
         assert!(error(&[url]).contains("engine-url is for an engine in another process"));
         assert!(error(&[vllm, url, ("workers", "2"), ("model", path)]).contains("workers"));
-        assert!(error(&[vllm, url, ("engine-replay", "tcp://a:1"), ("model", path)]).contains("--engine-events"));
-        assert!(error(&[("engine", "llama.cpp"), url, events, ("model", path)]).contains("engine-events"));
+        assert!(error(&[vllm, url, ("kv-events-replay-endpoint", "tcp://a:1"), ("model", path)]).contains("--kv-events-endpoint"));
+        assert!(error(&[("engine", "llama.cpp"), url, events, ("model", path)]).contains("kv-events-endpoint"));
     }
 
     #[test]
@@ -532,7 +532,7 @@ mod tests {
             [batch("vllm", &[]), batch("sglang", &[]), batch("llama.cpp", &[])],
             [(256, 8_192), (256, 8_192), (16, 512)]
         );
-        assert_eq!(batch("vllm", &[("sequences-max", "8"), ("batch-tokens-max", "2048")]), (8, 2_048));
+        assert_eq!(batch("vllm", &[("max-num-seqs", "8"), ("max-num-batched-tokens", "2048")]), (8, 2_048));
     }
 
     #[test]
@@ -544,13 +544,13 @@ mod tests {
             ("advertise", "0.0.0.0:7400"),
             ("engine", "tgi"),
             ("engine-url", "https://a:1"),
-            ("engine-events", "tcp://*:5557"),
-            ("engine-replay", "5558"),
+            ("kv-events-endpoint", "tcp://*:5557"),
+            ("kv-events-replay-endpoint", "5558"),
             ("role", "boss"),
             ("log", "xml"),
             ("log-level", "loud"),
-            ("kv-mib", "7"),
-            ("kv-host", "2GB"),
+            ("kv-cache-memory-mib", "7"),
+            ("kv-host-size", "2GB"),
             ("kv-disk-size", "1000"),
             ("kv-disk-size", "99999999TiB"),
             ("kv-transport", "mem"),
@@ -564,8 +564,8 @@ mod tests {
             ("session-header", "x session"),
             ("planner", "on"),
             ("planner-ttft-ms", "0"),
-            ("planner-max", "70000"),
-            ("planner-interval", "0"),
+            ("planner-max-replicas", "70000"),
+            ("planner-interval-secs", "0"),
             ("planner-predictor", "arima"),
             ("planner-hook", "/nowhere/hook"),
             ("planner-hook", "/"),

@@ -189,15 +189,15 @@ impl Reader<'_> {
     pub(super) fn limits(&self) -> Result<Limits, ConfigError> {
         let seconds = |name| self.number(name, 1..=3_600).map(Duration::from_secs);
         Ok(Limits {
-            requests_max: narrow(self.number("requests-max", 1..=1_000_000)?),
-            connections_max: narrow(self.number("connections-max", 1..=1_000_000)?),
+            requests_max: narrow(self.number("max-concurrent-requests", 1..=1_000_000)?),
+            connections_max: narrow(self.number("max-connections", 1..=1_000_000)?),
             request_memory: narrow(self.bytes("request-memory", 1 << 20..=1 << 40)?),
             tenant_share_percent: narrow(self.number("tenant-share-percent", 1..=100)?),
             tenant_slots_percent: narrow(self.number("tenant-slots-percent", 1..=100)?),
             tokenizer_threads: narrow(self.number("tokenizer-threads", 0..=1_024)?),
-            http2_streams_max: narrow(self.number("http2-streams-max", 1..=65_536)?),
-            header_size_max: narrow(self.bytes("header-size-max", 8 << 10..=1 << 20)?),
-            body_size_max: narrow(self.bytes("body-size-max", 1 << 10..=64 << 20)?),
+            http2_streams_max: narrow(self.number("max-http2-streams", 1..=65_536)?),
+            header_size_max: narrow(self.bytes("max-header-size", 8 << 10..=1 << 20)?),
+            body_size_max: narrow(self.bytes("max-body-size", 1 << 10..=64 << 20)?),
             template_fuel: self.number("template-fuel", 10_000..=10_000_000_000)?,
             header_timeout: seconds("header-timeout-secs")?,
             connection_idle_timeout: seconds("connection-idle-timeout-secs")?,
@@ -205,11 +205,11 @@ impl Reader<'_> {
             write_timeout: seconds("write-timeout-secs")?,
             sse_keep_alive: seconds("sse-keep-alive-secs")?,
             request: RequestLimits {
-                json_values_max: narrow(self.number("json-values-max", 64..=10_000_000)?),
-                messages_max: narrow(self.number("messages-max", 1..=1_000_000)?),
-                tools_max: narrow(self.number("tools-max", 0..=65_536)?),
-                prompts_max: narrow(self.number("prompts-max", 1..=4_096)?),
-                choices_max: narrow(self.number("choices-max", 16..=65_536)?),
+                json_values_max: narrow(self.number("max-json-values", 64..=10_000_000)?),
+                messages_max: narrow(self.number("max-messages", 1..=1_000_000)?),
+                tools_max: narrow(self.number("max-tools", 0..=65_536)?),
+                prompts_max: narrow(self.number("max-prompts", 1..=4_096)?),
+                choices_max: narrow(self.number("max-choices", 16..=65_536)?),
             },
         })
     }
@@ -222,13 +222,13 @@ impl Reader<'_> {
             Some("shortest-miss") => Order::ShortestMiss,
             _ => return Err(self.wrong("queue-order")),
         };
-        let places = usize::try_from(self.number("queue-max", 0..=1_048_576)?).unwrap_or(usize::MAX);
-        let wait_ms_max = self.number("queue-secs", 1..=86_400)?.saturating_mul(1_000);
+        let places = usize::try_from(self.number("max-queued-requests", 0..=1_048_576)?).unwrap_or(usize::MAX);
+        let wait_ms_max = self.number("queue-timeout-secs", 1..=86_400)?.saturating_mul(1_000);
         // A named tenant may take half of the places, so that one that floods leaves room for the others.
         let tenant_places = places.div_ceil(2);
         let prefill_steps = u32::try_from(self.number("queue-prefill-steps", 0..=1_024)?).unwrap_or(u32::MAX);
         let defaults = QueueConfig::default();
-        let passed_ms_max = self.number("queue-ahead-secs", 0..=3_600)?.saturating_mul(1_000);
+        let passed_ms_max = self.number("queue-reorder-window-secs", 0..=3_600)?.saturating_mul(1_000);
         let kv_percent = u32::try_from(self.number("queue-kv-percent", 0..=1_000)?).unwrap_or(u32::MAX);
         let rooms = Rooms { prefill_steps, kv_percent, ..defaults.rooms };
         Ok(QueueConfig { places, tenant_places, wait_ms_max, order, passed_ms_max, rooms, ..defaults })
@@ -236,7 +236,7 @@ impl Reader<'_> {
 
     /// When a model's decisions are spread over more routers.
     pub(super) fn spread(&self) -> Result<SpreadRule, ConfigError> {
-        let per_second = u32::try_from(self.number("shard-decisions", 1..=1_000_000)?).unwrap_or(u32::MAX);
+        let per_second = u32::try_from(self.number("max-shard-decisions-per-sec", 1..=1_000_000)?).unwrap_or(u32::MAX);
         Ok(SpreadRule { per_second: f64::from(per_second), ..SpreadRule::default() })
     }
 
@@ -249,13 +249,13 @@ impl Reader<'_> {
             mode: self.parsed("planner")?.unwrap_or_default(),
             ttft_ms: ms("planner-ttft-ms", 1..=3_600_000)?,
             itl_ms: ms("planner-itl-ms", 1..=60_000)?,
-            min: count("planner-min", 1..=1_024)?,
-            max: count("planner-max", 1..=65_536)?,
-            interval: Duration::from_secs(self.number("planner-interval", 1..=3_600)?),
+            min: count("planner-min-replicas", 1..=1_024)?,
+            max: count("planner-max-replicas", 1..=65_536)?,
+            interval: Duration::from_secs(self.number("planner-interval-secs", 1..=3_600)?),
             predictor: self.parsed("planner-predictor")?.unwrap_or_default(),
             ..Rules::default()
         };
-        let limit = Duration::from_secs(self.number("planner-hook-secs", 1..=3_600)?);
+        let limit = Duration::from_secs(self.number("planner-hook-timeout-secs", 1..=3_600)?);
         let path = self.path("planner-hook")?;
         let runs = |path: &PathBuf| {
             let file = std::fs::metadata(path);
@@ -292,7 +292,7 @@ impl Reader<'_> {
 
     fn stall(&self) -> Result<StallConfig, ConfigError> {
         Ok(StallConfig {
-            timeout: Duration::from_secs(self.number("engine-stall-timeout", 1..=86_400)?),
+            timeout: Duration::from_secs(self.number("engine-stall-timeout-secs", 1..=86_400)?),
             min_prefill_rate: self.number("engine-min-prefill-rate", 1..=10_000_000)?,
         })
     }
@@ -326,10 +326,10 @@ impl Reader<'_> {
     /// The server behind an engine in another process.
     pub(super) fn server(&self, engine: EngineKind) -> Result<Option<ServerOptions>, ConfigError> {
         let url = self.parsed("engine-url")?;
-        let (events, replay) = (self.parsed("engine-events")?, self.parsed("engine-replay")?);
-        let key_file = self.path("engine-key-file")?;
+        let (events, replay) = (self.parsed("kv-events-endpoint")?, self.parsed("kv-events-replay-endpoint")?);
+        let key_file = self.path("engine-api-key-file")?;
         let EngineKind::Sidecar(dialect) = engine else {
-            let said = ["engine-url", "engine-events", "engine-replay", "engine-key-file"];
+            let said = ["engine-url", "kv-events-endpoint", "kv-events-replay-endpoint", "engine-api-key-file"];
             return match said.into_iter().find(|name| self.value(name).is_some()) {
                 None => Ok(None),
                 Some(name) => Err(ConfigError::Together(format!(
@@ -342,11 +342,11 @@ impl Reader<'_> {
             ConfigError::Together(format!("engine {dialect} needs the address of its server: give --engine-url URL"))
         })?;
         if events.is_some() && !dialect.has_events() {
-            let text = format!("engine-events: an engine of kind {dialect} publishes none; leave it out");
+            let text = format!("kv-events-endpoint: an engine of kind {dialect} publishes none; leave it out");
             return Err(ConfigError::Together(text));
         }
         if replay.is_some() && events.is_none() {
-            let text = "engine-replay: give --engine-events as well, which it completes".to_owned();
+            let text = "kv-events-replay-endpoint: give --kv-events-endpoint as well, which it completes".to_owned();
             return Err(ConfigError::Together(text));
         }
         Ok(Some(ServerOptions { dialect, url, events, replay, key_file, stall: self.stall()? }))
@@ -373,7 +373,7 @@ impl Reader<'_> {
             Some(_) => self.number(name, range).map(narrow),
             None => Ok(otherwise),
         };
-        Ok((read("sequences-max", 1..=1024, sequences)?, read("batch-tokens-max", 16..=65_536, tokens)?))
+        Ok((read("max-num-seqs", 1..=1024, sequences)?, read("max-num-batched-tokens", 16..=65_536, tokens)?))
     }
 
     /// Which inner loops.
@@ -398,7 +398,7 @@ impl Reader<'_> {
 
     /// How long simulated steps take.
     pub(super) fn timing(&self) -> Result<Timing, ConfigError> {
-        let text = self.value("timing").map_or("terms", |v| v.text.trim());
+        let text = self.value("timing").map_or("analytical", |v| v.text.trim());
         super::simulated_timing::timing(text).map_err(ConfigError::Together)
     }
 

@@ -1,33 +1,46 @@
-//! The one table of settings: each row is a flag, an environment variable and a key of the configuration file.
+//! The settings table. Each row defines a flag, an environment variable and a configuration file key.
 //!
-//! Called by the command line (flags and help) and by [`super::layers`] (files and variables).
-//! Never: reads anything. Adding a row here and a field in [`super::Config`] is all a new setting takes.
+//! To add a setting, add a row here and a field to [`super::Config`], then run `make docs-reference`.
 
-/// One setting. Its flag is `--name`, its file key `name`, its variable `STARLING_NAME` (`-` becomes `_`).
+use starling_ids::suggest::similar;
+
+/// A setting with the flag `--name`, the file key `name` and the environment variable `STARLING_NAME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Setting {
-    /// Lower-case words joined by `-`.
+    /// Canonical name in kebab case.
     pub name: &'static str,
-    /// How its value is written in help: `ADDR`, `N`.
+    /// Heading in `--help` and in the settings reference.
+    pub topic: &'static str,
+    /// Value placeholder in `--help`, such as `ADDR`.
     pub value: &'static str,
-    /// Default of `starling up`. Text in angle brackets says how it is derived at start.
+    /// Default for `starling up`. Text in angle brackets describes a default that is derived at startup.
     pub up: &'static str,
-    /// Default of `starling join`.
+    /// Default for `starling join`.
     pub join: &'static str,
-    /// The first line of its help: what it is, its unit.
+    /// Description, without a final period.
     pub help: &'static str,
-    /// What a value must be; also the text of the error about a wrong one.
+    /// Valid values. Completes the phrase "must be" in help and error messages.
     pub rule: &'static str,
 }
 
 impl Setting {
-    /// The environment variable.
+    /// Returns the name of the environment variable.
     #[must_use]
     pub fn variable(&self) -> String {
-        format!("STARLING_{}", self.name.to_uppercase().replace('-', "_"))
+        variable_name(self.name)
     }
 
-    /// The default of a verb, or `None` when it is derived at start.
+    /// Returns the former names that are still accepted.
+    pub fn aliases(&self) -> impl Iterator<Item = &'static str> {
+        ALIASES.iter().filter(|(_, name)| *name == self.name).map(|(alias, _)| *alias)
+    }
+
+    /// Returns the canonical name followed by the aliases.
+    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+        std::iter::once(self.name).chain(self.aliases())
+    }
+
+    /// Returns the default for `up` or `join`, or `None` if it is derived at startup.
     #[must_use]
     pub fn default_value(&self, join: bool) -> Option<&'static str> {
         let text = if join { self.join } else { self.up };
@@ -36,300 +49,363 @@ impl Setting {
 }
 
 macro_rules! settings {
-    ($($name:literal $value:literal up $up:literal join $join:literal $help:literal $rule:literal)*) => {
-        /// Every setting, in the order of the help.
-        pub const SETTINGS: &[Setting] = &[
-            $(Setting { name: $name, value: $value, up: $up, join: $join, help: $help, rule: $rule }),*
-        ];
+    ($($topic:literal {
+        $($name:literal $value:literal default $up:literal $(join $join:literal)? $help:literal $rule:literal;)*
+    })*) => {
+        /// All settings, grouped by topic.
+        pub const SETTINGS: &[Setting] = &[$($(
+            Setting {
+                name: $name,
+                topic: $topic,
+                value: $value,
+                up: $up,
+                join: [$($join,)? $up][0],
+                help: $help,
+                rule: $rule,
+            },
+        )*)*];
     };
 }
 
 settings! {
-    "name" "NAME" up "<the host name>" join "<the host name and four letters, kept in the data folder>"
-        "Stable name of this node in the cluster"
-        "1 to 48 of a-z 0-9 . _ - starting with a letter or digit"
-    "role" "ROLE" up "all" join "worker"
-        "What this node does: worker, router, gateway or all; several joined by commas or by repeating the flag"
-        "one or more of worker, router, gateway, all"
-    "bind" "ADDR" up "127.0.0.1:7400" join "<the address this machine has towards the first seed, any free port>"
-        "Address for the cluster: gossip (UDP) and links (TCP) on the same port; port 0 takes a free one"
-        "an address with a port, for example 10.0.0.5:7400"
-    "advertise" "ADDR" up "<the bind address>" join "<the bind address>"
-        "Address that other nodes use to reach this one, when it is not the bind address; port 0 means the bound port"
-        "an address with a port that is not 0.0.0.0 or [::]"
-    "http" "ADDR" up "127.0.0.1:8000" join "<127.0.0.1 and any free port with the role gateway, else none>"
-        "Address of the HTTP server: the OpenAI API with the role gateway; /health, /live and /metrics with any role"
-        "an address with a port, for example 0.0.0.0:8000, or none"
-    "model" "MODEL" up "<HuggingFaceTB/SmolLM2-135M-Instruct>" join "<HuggingFaceTB/SmolLM2-135M-Instruct>"
-        "Model of the embedded engine, Llama architecture: its name on the Hugging Face hub, from where it is fetched once, a folder with safetensors, or a GGUF file; for an engine in another process its tokenizer, without weights"
-        "a path to a .gguf file or to a folder, or ORG/NAME or ORG/NAME@REVISION on the hub"
-    "hub-endpoint" "URL" up "<HF_ENDPOINT, else https://huggingface.co>" join "<HF_ENDPOINT, else https://huggingface.co>"
-        "Address of the Hugging Face hub or of a mirror; a private model's token is in HF_TOKEN"
-        "an address such as https://huggingface.co"
-    "hub-cache" "DIR" up "<HF_HUB_CACHE, else HF_HOME/hub, else ~/.cache/huggingface/hub>" join "<HF_HUB_CACHE, else HF_HOME/hub, else ~/.cache/huggingface/hub>"
-        "Folder for models from the hub, shared with its own tools; what is there is used without asking the hub"
-        "a path to a folder that can be written"
-    "served-name" "NAME" up "<the model's name on the hub, or from its file>" join "<the model's name on the hub, or from its file>"
-        "Name that clients put in the field `model`"
-        "1 to 256 bytes, no control characters, no space at either end"
-    "engine" "KIND" up "embedded" join "embedded"
-        "embedded computes the model on this machine's processor; simulated keeps its timing and makes up the text; the others front a server at engine-url that runs already, openai being any that completes text"
-        "embedded, simulated, vllm, sglang, llama.cpp or openai"
-    "engine-url" "URL" up "<none>" join "<none>"
-        "HTTP address of the server behind an engine of kind vllm, sglang, llama.cpp or openai"
-        "an address such as http://127.0.0.1:8001, without https, query and password"
-    "engine-events" "ENDPOINT" up "<none: routers guess what the server has cached>" join "<none: routers guess what the server has cached>"
-        "ZeroMQ address where vLLM or SGLang publishes its KV events"
-        "an address such as tcp://127.0.0.1:5557"
-    "engine-replay" "ENDPOINT" up "<none: after a gap the server's blocks are forgotten>" join "<none: after a gap the server's blocks are forgotten>"
-        "ZeroMQ address where vLLM or SGLang sends KV events again that were lost"
-        "an address such as tcp://127.0.0.1:5558"
-    "engine-key-file" "FILE" up "<none>" join "<none>"
-        "File with the key that the server at engine-url wants as `Authorization: Bearer KEY`"
-        "a path to a file with one key"
-    "engine-stall-timeout" "SECS" up "20" join "20"
-        "Seconds without progress after which an engine counts as hung: its requests fail over and an in-process engine is restarted"
-        "a whole number from 1 to 86400"
-    "engine-min-prefill-rate" "N" up "50" join "50"
-        "Slowest prefill expected of the server at engine-url, in tokens per second; pending prompts extend engine-stall-timeout at this rate"
-        "a whole number from 1 to 10000000"
-    "workers" "N" up "2" join "1"
-        "Workers in this process; they share the weights, each has its own KV memory; one in front of a server"
-        "a whole number from 1 to 64"
-    "worker-role" "ROLE" up "both" join "both"
-        "What the workers of this process are for: prefill computes prompts for others, decode answers and has long prompts computed by them"
-        "prefill, decode or both"
-    "kv-events" "WORD" up "on" join "on"
-        "Whether workers tell routers of every block that they store or lose; off: routers guess, from what they gave where, for 2 minutes"
-        "on or off"
-    "adapters" "NAMES" up "<none>" join "<none>"
-        "LoRA adapters that the simulated engine says it has, joined by commas; requests ask for one with x-starling-adapter"
-        "1 to 64 names of 1 to 128 visible ASCII characters, without commas"
-    "fault" "FAULT" up "none" join "none"
-        "A fault on command of the simulated engine, for tests: hang, crash, slow=FACTOR, reject, wrong-events or say=IDS; see `starling fault`"
-        "none, hang, crash, slow=FACTOR with a factor above 1 and at most 1000, reject, wrong-events or say=ID,ID with 1 to 1024 ids of tokens"
-    "timing" "NAME|FILE" up "terms" join "terms"
-        "How long the steps of the simulated engine take: terms (a model of 8 billion parameters on one large GPU), published (the polynomial of Dynamo's mock engine), or a TOML file of rates"
-        "terms, published or a file with `speedup` and a table of constants, as `starling bench replay --timing` takes it"
-    "threads" "N" up "0" join "0"
-        "Threads that compute, shared by all workers of the process; 0 takes one per core"
-        "a whole number from 0 to 1024"
-    "kv-mib" "MIB" up "256" join "256"
-        "KV memory of each worker in MiB"
-        "a whole number from 8 to 1048576"
-    "kv-host" "BYTES" up "0" join "0"
-        "Memory of each worker for KV blocks that leave its pool; they come back when that is sooner than computing them"
-        "a number of bytes; KiB, MiB, GiB or TiB may follow, for example 2GiB; 0 for none"
-    "kv-disk" "DIR" up "<none>" join "<none>"
-        "Folder on a local disk for KV blocks that leave the memory tiers; they outlive the process"
-        "a path to a folder that can be written"
-    "kv-disk-size" "BYTES" up "16GiB" join "16GiB"
-        "Bytes of KV blocks that each worker keeps below kv-disk"
-        "a number of bytes, at least 1MiB; KiB, MiB, GiB or TiB may follow, for example 100GiB"
-    "kv-transport" "WAY" up "auto" join "auto"
-        "How KV blocks move between processes; auto measures the ways there are and keeps the fastest"
-        "auto, shm, ucx or tcp"
-    "ucx-lib" "FILE" up "<the system's>" join "<the system's>"
-        "UCX's libucp.so.0 to load, its other libraries beside it"
-        "a path to libucp.so.0"
-    "kernel" "KIND" up "auto" join "auto"
-        "Inner loops of the embedded engine; all give the same bits, auto takes the fastest this processor has"
-        "auto, avx512, avx2 or portable"
-    "activations" "KIND" up "int16" join "int16"
-        "Rounding inside the embedded engine: int16 answers as unrounded arithmetic does, int8 is faster and turns at close calls"
-        "int8 or int16"
-    "sequences-max" "N" up "<16; 256 in front of vLLM and SGLang>" join "<16; 256 in front of vLLM and SGLang>"
-        "Sequences that one worker decodes together, or gives to the server behind it; more wait where the most urgent goes first"
-        "a whole number from 1 to 1024"
-    "waiting-max" "N" up "256" join "256"
-        "Sequences that may wait at one worker; one more is refused with 503 and Retry-After"
-        "a whole number from 1 to 65536"
-    "batch-tokens-max" "N" up "<512; 8192 in front of vLLM and SGLang>" join "<512; 8192 in front of vLLM and SGLang>"
-        "Tokens that one engine step computes, prompts and answers together"
-        "a whole number from 16 to 65536"
-    "request-timeout-secs" "SECS" up "0" join "0"
-        "Total timeout of a request, applied even while tokens flow; 0 for none"
-        "a whole number from 0 to 86400"
-    "stream-idle-timeout-secs" "SECS" up "600" join "600"
-        "How long a request, streamed or not, may wait for its first or next token"
-        "a whole number from 1 to 86400"
-    "stream-buffer-size" "BYTES" up "64MiB" join "64MiB"
-        "Output that the gateway buffers for slow readers, over all streams"
-        "a number of bytes up to 1TiB; KiB, MiB, GiB or TiB may follow"
-    "drain-secs" "SECS" up "30" join "30"
-        "Seconds that requests in flight get to finish after Ctrl-C or SIGTERM"
-        "a whole number from 0 to 86400"
-    "data-dir" "DIR" up "<XDG_DATA_HOME/starling>" join "<XDG_DATA_HOME/starling/nodes/NAME>"
-        "Folder for what outlives the process: the boot counter, the key, and node.json while it runs"
-        "a path to a folder that can be written"
-    "key-file" "FILE" up "<cluster.key in the data folder, made on first start>" join "<the key of `starling up` on this machine>"
-        "File with the cluster key, mode 0600; every node of a cluster has the same one"
-        "a path to a key file"
-    "policy" "POLICY" up "starling" join "starling"
-        "How the router of this node chooses workers; all routers of a cluster should say the same"
-        "starling, dynamo, round-robin, random, p2c, least-loaded, session, prefix-hash, or a table (a TOML file has [policy])"
-    "session-header" "HEADER" up "x-session-id" join "x-session-id"
-        "Request header whose value keeps requests on one worker under a policy with the scorer session"
-        "the name of an HTTP header, 1 to 64 of a-z 0-9 - _"
-    "tool-parser" "NAME" up "auto" join "auto"
-        "How the gateway reads tool calls in answers; auto goes by the model's chat template, none leaves them in the text"
-        "auto, none, hermes, llama3_json, mistral, qwen3_coder, deepseek_v3 or glm45"
-    "reasoning-parser" "NAME" up "auto" join "auto"
-        "How the gateway parts a model's thoughts from its answers; auto goes by the chat template, none leaves them in the text"
-        "auto, none, deepseek_r1, qwen3 or mistral"
-    "requests-max" "N" up "4096" join "4096"
-        "Maximum completion requests in flight at this gateway"
-        "a whole number from 1 to 1000000"
-    "connections-max" "N" up "8192" join "8192"
-        "Maximum client connections; idle ones are evicted at the limit, which is lowered to fit the open file limit"
-        "a whole number from 1 to 1000000"
-    "request-memory" "BYTES" up "256MiB" join "256MiB"
-        "Memory for the bodies, prompts and non-streaming responses of all requests in flight"
-        "a number of bytes from 1MiB to 1024GiB; KiB, MiB or GiB may follow"
-    "tenant-share-percent" "PERCENT" up "50" join "50"
-        "Share of requests, connections, memory and tokenizer threads that one of several tenants may use"
-        "a whole number from 1 to 100"
-    "tenant-slots-percent" "PERCENT" up "90" join "90"
-        "Share of a model's sequence slots that one of several tenants may occupy, rounded up"
-        "a whole number from 1 to 100"
-    "tokenizer-threads" "N" up "0" join "0"
-        "Threads that parse, render and tokenize large requests; 0 means one per core, and at least two"
-        "a whole number from 0 to 1024"
-    "http2-streams-max" "N" up "256" join "256"
-        "Maximum concurrent streams of one HTTP/2 connection"
-        "a whole number from 1 to 65536"
-    "header-size-max" "BYTES" up "16KiB" join "16KiB"
-        "Maximum size of a request's headers"
-        "a number of bytes from 8KiB to 1MiB; KiB, MiB or GiB may follow"
-    "body-size-max" "BYTES" up "8MiB" join "8MiB"
-        "Maximum size of a request body"
-        "a number of bytes from 1KiB to 64MiB; KiB, MiB or GiB may follow"
-    "json-values-max" "N" up "65536" join "65536"
-        "Maximum JSON array elements and object members in a request, not counting prompt token ids"
-        "a whole number from 64 to 10000000"
-    "messages-max" "N" up "4096" join "4096"
-        "Maximum messages in a chat request"
-        "a whole number from 1 to 1000000"
-    "tools-max" "N" up "1024" join "1024"
-        "Maximum tools in a chat request"
-        "a whole number from 0 to 65536"
-    "prompts-max" "N" up "128" join "128"
-        "Maximum prompts in a completion request"
-        "a whole number from 1 to 4096"
-    "choices-max" "N" up "256" join "256"
-        "Maximum prompts times n in a completion request"
-        "a whole number from 16 to 65536"
-    "template-fuel" "N" up "5000000" join "5000000"
-        "Instruction budget (MiniJinja fuel) for rendering a chat template: one unit per instruction or per 64 bytes processed"
-        "a whole number from 10000 to 10000000000"
-    "header-timeout-secs" "SECS" up "30" join "30"
-        "Seconds for a new connection to send its first request's headers"
-        "a whole number from 1 to 3600"
-    "connection-idle-timeout-secs" "SECS" up "75" join "75"
-        "Seconds from a response to the end of the next request's headers; keep above the load balancer's idle timeout"
-        "a whole number from 1 to 3600"
-    "body-timeout-secs" "SECS" up "30" join "30"
-        "Seconds for a client to send a request body"
-        "a whole number from 1 to 3600"
-    "write-timeout-secs" "SECS" up "30" join "30"
-        "Seconds that a client may go without reading pending response data"
-        "a whole number from 1 to 3600"
-    "sse-keep-alive-secs" "SECS" up "15" join "15"
-        "Idle seconds after which an SSE stream gets a keep-alive comment"
-        "a whole number from 1 to 3600"
-    "queue-max" "N" up "1024" join "1024"
-        "Requests of one model that may wait at the router while every worker is taken; 0 refuses them at once"
-        "a whole number from 0 to 1048576"
-    "queue-secs" "SECS" up "60" join "60"
-        "Seconds that a request waits there at most; one that would wait longer at the present pace is refused at once"
-        "a whole number from 1 to 86400"
-    "queue-order" "ORDER" up "cached" join "cached"
-        "Whom the queue serves first of one tenant and priority: deadline the earliest; cached likewise, but whose prompt needs less computing now goes up to queue-ahead-secs ahead; shortest-miss the fewest prompt tokens to compute"
-        "cached, deadline or shortest-miss"
-    "queue-prefill-steps" "N" up "3" join "3"
-        "Prompts given to a worker ahead, in steps of its engine; what is more waits at the router and is bound to no worker; 0 for any number"
-        "a whole number from 0 to 1024"
-    "queue-ahead-secs" "SECS" up "10" join "10"
-        "With queue-order cached: seconds by which a deadline may be earlier and its request still be passed by one whose prompt needs less computing now; 0 is the order deadline"
-        "a whole number from 0 to 3600"
-    "queue-kv-percent" "PERCENT" up "110" join "110"
-        "KV blocks promised to requests on a worker, in percent of its pool; what is more waits at the router; above 100 some wait at the worker, which keeps its pool full; 0 for any number"
-        "a whole number from 0 to 1000"
-    "shard-decisions" "N" up "4000" join "4000"
-        "Decisions a second that one router makes for a model; with more, the model's prompts are spread over twice as many routers"
-        "a whole number from 1 to 1000000"
-    "planner" "MODE" up "advise" join "advise"
-        "What the planner of this router does about roles and numbers of workers: advise shows what it would do (`starling plan`), act does it; all routers of a cluster should say the same"
-        "off, advise or act"
-    "planner-ttft-ms" "MS" up "500" join "500"
-        "Milliseconds to the first token that the planner plans for"
-        "a whole number from 1 to 3600000"
-    "planner-itl-ms" "MS" up "50" join "50"
-        "Milliseconds between two tokens of an answer that the planner plans for"
-        "a whole number from 1 to 60000"
-    "planner-min" "N" up "1" join "1"
-        "Workers of a model that the planner leaves able to answer, and able to compute prompts"
-        "a whole number from 1 to 1024"
-    "planner-max" "N" up "8" join "8"
-        "Workers of a model that the planner wants at most, all roles together"
-        "a whole number from 1 to 65536"
-    "planner-interval" "SECS" up "10" join "10"
-        "Seconds between two looks of the planner; it changes nothing more for three of them after a change"
-        "a whole number from 1 to 3600"
-    "planner-predictor" "KIND" up "constant" join "constant"
-        "How the planner guesses the next interval's requests: constant as the last one, trend by a smoothed level and trend"
-        "constant or trend"
-    "planner-hook" "FILE" up "<none: the number of workers stays as it is>" join "<none: the number of workers stays as it is>"
-        "Program that starts and stops workers when the planner acts; it gets what is wanted as JSON on its standard input"
-        "a path to an executable file"
-    "planner-hook-secs" "SECS" up "60" join "60"
-        "Seconds that the planner's hook may run before it is killed and tried again later"
-        "a whole number from 1 to 3600"
-    "api-keys-file" "FILE" up "<none: the API is open>" join "<none: the API is open>"
-        "File with the keys that API clients must send as `Authorization: Bearer KEY`, one per line, each with its tenant and scopes; reloaded on change and on SIGHUP"
-        "a path to a file with at least one key of 8 to 512 visible ASCII characters"
-    "seeds" "SEED,..." up "<none>" join "<the arguments of `starling join`>"
-        "Members to join by, joined by commas; of a DNS name all addresses are used; names are looked up and files read again at every try"
-        "HOST:PORT, [IPV6]:PORT or file:PATH (one a line, # begins a comment), several joined by commas"
-    "label" "KEY=VALUE" up "<none>" join "<none>"
-        "Labels of this node that tables and pickers see; several joined by commas or by repeating the flag"
-        "KEY=VALUE with a key and no comma, several joined by commas; at most 64, each side at most 1024 bytes"
-    "log" "FORMAT" up "human" join "human"
-        "Form of the log on standard error"
-        "human or json"
-    "log-level" "LEVEL" up "info" join "info"
-        "How much is logged: error, warn, info, debug or trace, or a filter such as info,starling_cluster=debug"
-        "a level or a comma-separated filter"
+    "Node" {
+        "name" "NAME" default "<the host name>" join "<the host name plus a random suffix, stored in the data directory>"
+            "Unique, stable name of this node in the cluster"
+            "1 to 48 characters from a-z 0-9 . _ - starting with a letter or digit";
+        "role" "ROLE" default "all" join "worker"
+            "Components to run: worker, router, gateway or all; comma-separated or repeated"
+            "one or more of worker, router, gateway, all";
+        "label" "KEY=VALUE" default "<none>"
+            "Node labels for routing constraints; comma-separated or repeated"
+            "up to 64 comma-separated KEY=VALUE pairs with non-empty keys; keys and values at most 1024 bytes";
+        "data-dir" "DIR" default "<XDG_DATA_HOME/starling>" join "<XDG_DATA_HOME/starling/nodes/NAME>"
+            "Directory for persistent state: the boot counter, the cluster key and node.json"
+            "a writable directory";
+        "drain-timeout-secs" "SECS" default "30"
+            "Grace period for in-flight requests after Ctrl-C or SIGTERM"
+            "an integer from 0 to 86400";
+        "log" "FORMAT" default "human"
+            "Format of the log on standard error"
+            "human or json";
+        "log-level" "LEVEL" default "info"
+            "Log level (error, warn, info, debug, trace) or a filter such as info,starling_cluster=debug"
+            "a level or a comma-separated filter";
+    }
+    "Cluster" {
+        "bind" "ADDR" default "127.0.0.1:7400" join "<the local address that routes to the first seed, on a free port>"
+            "Listen address for cluster traffic (UDP gossip and TCP links); port 0 picks a free port"
+            "an address with a port, for example 10.0.0.5:7400";
+        "advertise" "ADDR" default "<the bind address>"
+            "Address that other nodes use to reach this node; port 0 means the bound port"
+            "an address with a port that is not 0.0.0.0 or [::]";
+        "seeds" "SEED,..." default "<none>" join "<the arguments of `starling join`>"
+            "Seed nodes to join; DNS names and seed files are resolved again on every attempt"
+            "a comma-separated list of HOST:PORT, [IPV6]:PORT or file:PATH (one seed per line, # starts a comment)";
+        "key-file" "FILE" default "<cluster.key in the data directory, generated on first start>" join "<the key of `starling up` on this machine>"
+            "File containing the shared cluster key (mode 0600)"
+            "a path to a key file";
+    }
+    "Model" {
+        "model" "MODEL" default "<HuggingFaceTB/SmolLM2-135M-Instruct>"
+            "Hugging Face model ID, safetensors directory or GGUF file; the embedded engine requires the Llama architecture, and remote engines load only the tokenizer"
+            "a path to a .gguf file or to a directory, or ORG/NAME or ORG/NAME@REVISION on the hub";
+        "served-model-name" "NAME" default "<derived from --model>"
+            "Model name exposed by the API"
+            "1 to 256 bytes, no control characters, no leading or trailing spaces";
+        "hub-endpoint" "URL" default "<HF_ENDPOINT, else https://huggingface.co>"
+            "URL of the Hugging Face Hub or a mirror; set HF_TOKEN for private models"
+            "an address such as https://huggingface.co";
+        "download-dir" "DIR" default "<HF_HUB_CACHE, else HF_HOME/hub, else ~/.cache/huggingface/hub>"
+            "Hugging Face cache directory; cached models load without network access"
+            "a writable directory";
+    }
+    "Engine" {
+        "engine" "KIND" default "embedded"
+            "Inference engine: embedded (CPU), simulated, or a remote vllm, sglang, llama.cpp or openai-compatible server"
+            "embedded, simulated, vllm, sglang, llama.cpp or openai";
+        "workers" "N" default "2" join "1"
+            "Number of workers in this process; workers share weights and have separate KV caches, and a remote engine has one worker"
+            "an integer from 1 to 64";
+        "worker-role" "ROLE" default "both"
+            "Role in disaggregated serving: prefill, decode or both (aggregated)"
+            "prefill, decode or both";
+        "max-num-seqs" "N" default "<16; 256 for vLLM and SGLang>"
+            "Maximum number of sequences in a worker's batch"
+            "an integer from 1 to 1024";
+        "max-num-batched-tokens" "N" default "<512; 8192 for vLLM and SGLang>"
+            "Maximum number of prefill and decode tokens per engine step"
+            "an integer from 16 to 65536";
+        "max-num-waiting-seqs" "N" default "256"
+            "Maximum number of sequences queued at a worker; further requests get 503 with Retry-After"
+            "an integer from 1 to 65536";
+        "engine-stall-timeout-secs" "SECS" default "20"
+            "Time without progress after which an engine is considered hung; its requests fail over and an in-process engine restarts"
+            "an integer from 1 to 86400";
+    }
+    "Remote engine" {
+        "engine-url" "URL" default "<none>"
+            "Base URL of the vLLM, SGLang, llama.cpp or OpenAI-compatible server"
+            "an address such as http://127.0.0.1:8001, without https, query and password";
+        "engine-api-key-file" "FILE" default "<none>"
+            "File containing the bearer token for the remote engine"
+            "a path to a file with one key";
+        "kv-events-endpoint" "ENDPOINT" default "<none: routers approximate cache contents>"
+            "ZeroMQ endpoint on which vLLM or SGLang publishes KV cache events"
+            "an address such as tcp://127.0.0.1:5557";
+        "kv-events-replay-endpoint" "ENDPOINT" default "<none: an event gap clears the worker's index entries>"
+            "ZeroMQ endpoint from which vLLM or SGLang replays missed KV cache events"
+            "an address such as tcp://127.0.0.1:5558";
+        "engine-min-prefill-rate" "N" default "50"
+            "Lowest expected prefill throughput in tokens per second; pending prompts extend the stall timeout at this rate"
+            "an integer from 1 to 10000000";
+    }
+    "Embedded engine" {
+        "threads" "N" default "0"
+            "Compute threads shared by all workers in this process; 0 means one per core"
+            "an integer from 0 to 1024";
+        "kernel" "KIND" default "auto"
+            "SIMD kernels; all produce identical results, and auto picks the fastest supported set"
+            "auto, avx512, avx2 or portable";
+        "activations" "KIND" default "int16"
+            "Activation precision; int8 is faster but may change the top token when logits are close"
+            "int8 or int16";
+    }
+    "Simulated engine" {
+        "timing" "NAME|FILE" default "analytical"
+            "Step latency model: analytical (an 8B model on one large GPU), dynamo (the polynomial of Dynamo's mock engine) or a TOML file"
+            "analytical, dynamo or a TOML file with `speedup` and a table of coefficients";
+        "adapters" "NAMES" default "<none>"
+            "Comma-separated LoRA adapters to advertise; requests select one with x-starling-adapter"
+            "1 to 64 names of 1 to 128 visible ASCII characters, without commas";
+        "fault" "FAULT" default "none"
+            "Fault to inject at startup; see `starling fault`"
+            "none, hang, crash, slow=FACTOR (above 1, at most 1000), reject, wrong-events or output=ID,ID (1 to 1024 token IDs)";
+    }
+    "KV cache, offloading and transfer" {
+        "kv-cache-memory-mib" "MIB" default "256"
+            "KV cache size per worker in MiB"
+            "an integer from 8 to 1048576";
+        "kv-events" "on|off" default "on"
+            "Publish KV cache events to routers; when off, routers approximate cache contents from the last 2 minutes of routing decisions"
+            "on or off";
+        "kv-host-size" "BYTES" default "0"
+            "Host memory per worker for KV cache offloading; 0 disables the host tier"
+            "a number of bytes (optional suffix KiB, MiB, GiB or TiB), for example 2GiB";
+        "kv-disk-dir" "DIR" default "<none>"
+            "Local directory for KV cache offloading; blocks persist across restarts"
+            "a writable directory";
+        "kv-disk-size" "BYTES" default "16GiB"
+            "Disk space per worker for KV cache offloading"
+            "a number of bytes, at least 1MiB (optional suffix KiB, MiB, GiB or TiB), for example 100GiB";
+        "kv-transport" "TRANSPORT" default "auto"
+            "Transport for KV transfer between processes; auto measures the available transports and picks the fastest"
+            "auto, shm, ucx or tcp";
+        "ucx-lib" "FILE" default "<the system library>"
+            "Path to libucp.so.0; the other UCX libraries must be in the same directory"
+            "a path to libucp.so.0";
+    }
+    "Routing" {
+        "policy" "POLICY" default "starling"
+            "Routing policy; the default is KV-aware and minimizes estimated latency. Use the same policy on all routers"
+            "starling, dynamo, round-robin, random, p2c, least-loaded, session, prefix-hash, or a TOML table";
+        "session-header" "HEADER" default "x-session-id"
+            "Request header that identifies a session for session affinity"
+            "the name of an HTTP header, 1 to 64 characters from a-z 0-9 - _";
+        "max-shard-decisions-per-sec" "N" default "4000"
+            "Routing decisions per second per model above which the number of router shards doubles"
+            "an integer from 1 to 1000000";
+    }
+    "Router queue" {
+        "max-queued-requests" "N" default "1024"
+            "Maximum requests per model queued at the router while all workers are busy; 0 disables queueing"
+            "an integer from 0 to 1048576";
+        "queue-timeout-secs" "SECS" default "60"
+            "Maximum queueing time; requests predicted to exceed it are rejected immediately"
+            "an integer from 1 to 86400";
+        "queue-order" "ORDER" default "cached"
+            "Order within a tenant and priority: deadline (earliest first), cached (deadline order, favoring cache hits within the reorder window) or shortest-miss (fewest uncached tokens first)"
+            "cached, deadline or shortest-miss";
+        "queue-reorder-window-secs" "SECS" default "10"
+            "Maximum deadline difference across which the cached order may reorder requests; 0 gives deadline order"
+            "an integer from 0 to 3600";
+        "queue-prefill-steps" "N" default "3"
+            "Prefill backlog per worker, in engine steps, above which requests queue at the router; 0 means unlimited"
+            "an integer from 0 to 1024";
+        "queue-kv-percent" "PERCENT" default "110"
+            "Reserved share of a worker's KV cache above which requests queue at the router; values above 100 overcommit, and 0 means unlimited"
+            "an integer from 0 to 1000";
+    }
+    "Autoscaling" {
+        "planner" "MODE" default "advise"
+            "Planner mode: advise only reports decisions (see `starling plan`), and act applies them. Use the same mode on all routers"
+            "off, advise or act";
+        "planner-ttft-ms" "MS" default "500"
+            "Target time to first token (TTFT)"
+            "an integer from 1 to 3600000";
+        "planner-itl-ms" "MS" default "50"
+            "Target inter-token latency (ITL)"
+            "an integer from 1 to 60000";
+        "planner-min-replicas" "N" default "1"
+            "Minimum number of prefill-capable and of decode-capable workers per model"
+            "an integer from 1 to 1024";
+        "planner-max-replicas" "N" default "8"
+            "Maximum number of workers per model across all roles"
+            "an integer from 1 to 65536";
+        "planner-interval-secs" "SECS" default "10"
+            "Interval between planner evaluations; the cooldown after a change is three intervals"
+            "an integer from 1 to 3600";
+        "planner-predictor" "KIND" default "constant"
+            "Load predictor: constant repeats the last interval, and trend uses double exponential smoothing"
+            "constant or trend";
+        "planner-hook" "FILE" default "<none: the worker count is not changed>"
+            "Executable that starts and stops workers; receives the desired state as JSON on standard input"
+            "a path to an executable file";
+        "planner-hook-timeout-secs" "SECS" default "60"
+            "Time after which the planner hook is killed and later retried"
+            "an integer from 1 to 3600";
+    }
+    "HTTP API" {
+        "http" "ADDR" default "127.0.0.1:8000" join "<a free port on 127.0.0.1 for gateways, otherwise none>"
+            "HTTP listen address; serves /health, /live and /metrics, and the OpenAI API on gateways"
+            "an address with a port, for example 0.0.0.0:8000, or none";
+        "api-keys-file" "FILE" default "<none: authentication is disabled>"
+            "File of API keys, one per line with its tenant, scopes and rate limit; reloaded on change and on SIGHUP"
+            "a path to a file with at least one key of 8 to 512 visible ASCII characters";
+        "tool-call-parser" "NAME" default "auto"
+            "Tool call parser; auto detects the format from the chat template, and none disables parsing"
+            "auto, none, hermes, llama3_json, mistral, qwen3_coder, deepseek_v3 or glm45";
+        "reasoning-parser" "NAME" default "auto"
+            "Reasoning parser; auto detects the format from the chat template, and none disables parsing"
+            "auto, none, deepseek_r1, qwen3 or mistral";
+        "tokenizer-threads" "N" default "0"
+            "Threads that parse, render and tokenize large requests; 0 means one per core, and at least two"
+            "an integer from 0 to 1024";
+    }
+    "Gateway limits" {
+        "max-concurrent-requests" "N" default "4096"
+            "Maximum completion requests in flight at this gateway"
+            "an integer from 1 to 1000000";
+        "max-connections" "N" default "8192"
+            "Maximum client connections; idle ones are evicted at the limit, which is lowered to fit the open file limit"
+            "an integer from 1 to 1000000";
+        "request-memory" "BYTES" default "256MiB"
+            "Memory for the bodies, prompts and non-streaming responses of all requests in flight"
+            "a number of bytes from 1MiB to 1024GiB (optional suffix KiB, MiB or GiB)";
+        "stream-buffer-size" "BYTES" default "64MiB"
+            "Total memory for output buffered for slow clients"
+            "a number of bytes up to 1TiB (optional suffix KiB, MiB, GiB or TiB)";
+        "tenant-share-percent" "PERCENT" default "50"
+            "Share of requests, connections, memory and tokenizer threads that one of several tenants may use"
+            "an integer from 1 to 100";
+        "tenant-slots-percent" "PERCENT" default "90"
+            "Share of a model's sequence slots that one of several tenants may occupy, rounded up"
+            "an integer from 1 to 100";
+        "max-http2-streams" "N" default "256"
+            "Maximum concurrent streams of one HTTP/2 connection"
+            "an integer from 1 to 65536";
+        "max-header-size" "BYTES" default "16KiB"
+            "Maximum size of a request's headers"
+            "a number of bytes from 8KiB to 1MiB (optional suffix KiB, MiB or GiB)";
+        "max-body-size" "BYTES" default "8MiB"
+            "Maximum size of a request body"
+            "a number of bytes from 1KiB to 64MiB (optional suffix KiB, MiB or GiB)";
+        "max-json-values" "N" default "65536"
+            "Maximum JSON array elements and object members in a request, not counting prompt token ids"
+            "an integer from 64 to 10000000";
+        "max-messages" "N" default "4096"
+            "Maximum messages in a chat request"
+            "an integer from 1 to 1000000";
+        "max-tools" "N" default "1024"
+            "Maximum tools in a chat request"
+            "an integer from 0 to 65536";
+        "max-prompts" "N" default "128"
+            "Maximum prompts in a completion request"
+            "an integer from 1 to 4096";
+        "max-choices" "N" default "256"
+            "Maximum prompts times n in a completion request"
+            "an integer from 16 to 65536";
+        "template-fuel" "N" default "5000000"
+            "Instruction budget (MiniJinja fuel) for rendering a chat template: one unit per instruction or per 64 bytes processed"
+            "an integer from 10000 to 10000000000";
+    }
+    "Gateway timeouts" {
+        "request-timeout-secs" "SECS" default "0"
+            "Total request timeout, including streaming; 0 disables it"
+            "an integer from 0 to 86400";
+        "stream-idle-timeout-secs" "SECS" default "600"
+            "Maximum wait for the first or next token of any request"
+            "an integer from 1 to 86400";
+        "header-timeout-secs" "SECS" default "30"
+            "Seconds for a new connection to send its first request's headers"
+            "an integer from 1 to 3600";
+        "connection-idle-timeout-secs" "SECS" default "75"
+            "Seconds from a response to the end of the next request's headers; keep above the load balancer's idle timeout"
+            "an integer from 1 to 3600";
+        "body-timeout-secs" "SECS" default "30"
+            "Seconds for a client to send a request body"
+            "an integer from 1 to 3600";
+        "write-timeout-secs" "SECS" default "30"
+            "Seconds that a client may go without reading pending response data"
+            "an integer from 1 to 3600";
+        "sse-keep-alive-secs" "SECS" default "15"
+            "Idle seconds after which an SSE stream gets a keep-alive comment"
+            "an integer from 1 to 3600";
+    }
 }
 
-/// The setting of a name.
+/// Former and current setting names. Former names work as flags, variables and file keys but are hidden from `--help`.
+const ALIASES: &[(&str, &str)] = &[
+    ("drain-secs", "drain-timeout-secs"),
+    ("served-name", "served-model-name"),
+    ("hub-cache", "download-dir"),
+    ("sequences-max", "max-num-seqs"),
+    ("batch-tokens-max", "max-num-batched-tokens"),
+    ("waiting-max", "max-num-waiting-seqs"),
+    ("engine-stall-timeout", "engine-stall-timeout-secs"),
+    ("engine-key-file", "engine-api-key-file"),
+    ("engine-events", "kv-events-endpoint"),
+    ("engine-replay", "kv-events-replay-endpoint"),
+    ("kv-mib", "kv-cache-memory-mib"),
+    ("kv-host", "kv-host-size"),
+    ("kv-disk", "kv-disk-dir"),
+    ("shard-decisions", "max-shard-decisions-per-sec"),
+    ("queue-max", "max-queued-requests"),
+    ("queue-secs", "queue-timeout-secs"),
+    ("queue-ahead-secs", "queue-reorder-window-secs"),
+    ("planner-min", "planner-min-replicas"),
+    ("planner-max", "planner-max-replicas"),
+    ("planner-interval", "planner-interval-secs"),
+    ("planner-hook-secs", "planner-hook-timeout-secs"),
+    ("tool-parser", "tool-call-parser"),
+    ("requests-max", "max-concurrent-requests"),
+    ("connections-max", "max-connections"),
+    ("http2-streams-max", "max-http2-streams"),
+    ("header-size-max", "max-header-size"),
+    ("body-size-max", "max-body-size"),
+    ("json-values-max", "max-json-values"),
+    ("messages-max", "max-messages"),
+    ("tools-max", "max-tools"),
+    ("prompts-max", "max-prompts"),
+    ("choices-max", "max-choices"),
+];
+
+/// Converts a setting name or alias to its environment variable.
+pub(super) fn variable_name(name: &str) -> String {
+    format!("STARLING_{}", name.to_uppercase().replace('-', "_"))
+}
+
+/// Looks up a setting by name or alias.
 #[must_use]
 pub fn setting(name: &str) -> Option<&'static Setting> {
-    SETTINGS.iter().find(|setting| setting.name == name)
+    SETTINGS.iter().find(|setting| setting.names().any(|known| known == name))
 }
 
-/// The setting whose name looks most like `text`, when one is close enough to be meant.
+/// Returns the setting that `text` most likely misspells, if any.
 #[must_use]
 pub fn suggest(text: &str) -> Option<&'static str> {
-    let plain = text.to_lowercase().replace('_', "-");
-    let near = SETTINGS.iter().map(|setting| (edit_distance(&plain, setting.name), setting.name)).min()?;
-    (near.0 <= 1 + plain.len() / 4).then_some(near.1)
-}
-
-/// Insertions, deletions and substitutions between two words.
-fn edit_distance(from: &str, to: &str) -> usize {
-    let to: Vec<char> = to.chars().collect();
-    let mut row: Vec<usize> = (0..=to.len()).collect();
-    for (i, a) in from.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = i + 1;
-        for (j, b) in to.iter().enumerate() {
-            let substituted = diagonal + usize::from(a != *b);
-            diagonal = row[j + 1];
-            row[j + 1] = substituted.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[to.len()]
+    let normalized = text.to_lowercase().replace('_', "-");
+    let candidates = similar(&normalized, SETTINGS.iter().flat_map(Setting::names));
+    setting(candidates.first()?).map(|found| found.name)
 }
 
 #[cfg(test)]
@@ -348,9 +424,17 @@ mod tests {
     #[test]
     fn a_typing_slip_is_recognised_and_nonsense_is_not() {
         assert_eq!(suggest("worker"), Some("workers"));
-        assert_eq!(suggest("kv_mib"), Some("kv-mib"));
-        assert_eq!(suggest("sevred-name"), Some("served-name"));
+        assert_eq!(suggest("kv_mib"), Some("kv-cache-memory-mib"));
+        assert_eq!(suggest("sevred-name"), Some("served-model-name"));
         assert_eq!(suggest("temperature"), None);
+    }
+
+    #[test]
+    fn every_alias_resolves_to_its_setting() {
+        for &(alias, name) in ALIASES {
+            assert_eq!(setting(alias).map(|found| found.name), Some(name));
+            assert!(SETTINGS.iter().all(|other| other.name != alias), "{alias} shadows a setting");
+        }
     }
 
     #[test]

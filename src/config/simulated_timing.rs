@@ -4,17 +4,17 @@
 
 use starling_engine::simulated::Timing;
 
-/// `terms`, `published`, or a TOML file.
+/// Loads the latency model `analytical` (alias `terms`), `dynamo` (alias `published`), or one from a TOML file.
 ///
 /// # Errors
 /// Says what is wrong with the file.
 pub(crate) fn timing(text: &str) -> Result<Timing, String> {
     let timing = match text {
-        "published" => Timing::published(),
-        "terms" => Timing::default(),
+        "dynamo" | "published" => Timing::published(),
+        "analytical" | "terms" => Timing::default(),
         path => {
             let text = std::fs::read_to_string(path)
-                .map_err(|error| format!("timing {path}: neither published, terms nor a file: {error}"))?;
+                .map_err(|error| format!("timing {path}: expected analytical, dynamo or a readable file: {error}"))?;
             toml::from_str(&text).map_err(|error| format!("timing {path}: {error}"))?
         }
     };
@@ -28,6 +28,8 @@ mod tests {
     #[test]
     fn timings_are_names_or_files_that_make_sense() {
         assert_eq!(timing("published").unwrap(), Timing::published());
+        assert_eq!(timing("dynamo"), timing("published"));
+        assert_eq!(timing("analytical"), timing("terms"));
         let error = timing("/nowhere/rates.toml").unwrap_err();
         assert!(error.contains("timing /nowhere/rates.toml"), "{error}");
         let folder = tempfile::tempdir().unwrap();

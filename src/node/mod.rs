@@ -108,7 +108,7 @@ pub enum StartError {
     #[error(transparent)]
     Actor(#[from] SuperviseError),
     /// The folder of the disk tier.
-    #[error("kv-disk: {0}: {1}")]
+    #[error("kv-disk-dir: {0}: {1}")]
     Disk(PathBuf, std::io::Error),
     /// The HTTP server.
     #[error("HTTP: {0}")]

@@ -17,7 +17,7 @@ use crate::support::harness::until;
 /// A planner looks once a second, and does nothing in its first looks. Machines are slow.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-const ACTS: [&str; 6] = ["--role", "router,gateway", "--planner", "act", "--planner-interval", "1"];
+const ACTS: [&str; 6] = ["--role", "router,gateway", "--planner", "act", "--planner-interval-secs", "1"];
 
 /// What the leader of the only model says; null while nobody leads.
 async fn plan(cluster: &Cluster, node: &Node) -> Value {
@@ -56,7 +56,7 @@ async fn a_side_that_starves_gets_a_worker_of_the_other_and_gives_it_back_when_t
     let targets = ["--planner-ttft-ms", "5000", "--planner-itl-ms", "1000"];
     let mut front = cluster.up("front", &[&ACTS[..], &targets].concat()).await;
     // So slow that they are what is short, also where a busy machine makes everything else slow: a prompt takes 0.7 s, a token 0.14 s.
-    let common = ["--role", "worker", "--sequences-max", "2", "--fault", "slow=20"];
+    let common = ["--role", "worker", "--max-num-seqs", "2", "--fault", "slow=20"];
     let prompts =
         cluster.join("prompts", &[&front.address], &[&common[..], &["--worker-role", "prefill"]].concat()).await;
     let answers = ["--worker-role", "decode", "--workers", "3"];
@@ -106,14 +106,14 @@ async fn the_hook_is_told_what_is_wanted_and_whom_to_stop_and_another_router_lea
     let ((one_hook, one_file), (two_hook, two_file)) = (hook(&cluster, "one"), hook(&cluster, "two"));
     let files = [one_file, two_file];
     let acts = |hook: &PathBuf| {
-        let own = ["--planner-max", "2", "--planner-hook", hook.to_str().unwrap()].map(str::to_owned);
+        let own = ["--planner-max-replicas", "2", "--planner-hook", hook.to_str().unwrap()].map(str::to_owned);
         ACTS.map(str::to_owned).into_iter().chain(own).collect::<Vec<String>>()
     };
     let args = acts(&one_hook);
     let one = cluster.up("one", &args.iter().map(String::as_str).collect::<Vec<_>>()).await;
     let args = acts(&two_hook);
     let mut two = cluster.join("two", &[&one.address], &args.iter().map(String::as_str).collect::<Vec<_>>()).await;
-    let worker = ["--role", "worker", "--workers", "1", "--sequences-max", "2"];
+    let worker = ["--role", "worker", "--workers", "1", "--max-num-seqs", "2"];
     let first = cluster.join("first", &[&one.address], &worker).await;
     two.model.clone_from(&first.model);
     let model = two.model.clone();

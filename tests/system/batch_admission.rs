@@ -22,7 +22,7 @@ pub(crate) async fn fast_node(cluster: &Cluster, flags: &[&str]) -> Node {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_batches_complete_on_one_slot() {
     let cluster = Cluster::new().await;
-    let node = fast_node(&cluster, &["--sequences-max", "1", "--waiting-max", "1"]).await;
+    let node = fast_node(&cluster, &["--max-num-seqs", "1", "--max-num-waiting-seqs", "1"]).await;
     let url = node.url("/v1/completions");
     let body = json!({"model": node.model, "prompt": vec!["a"; 3], "n": 16, "max_tokens": 2, "ignore_eos": true});
     let streamed = async { stream_from(&url, &body).await.rest().await };
@@ -37,7 +37,7 @@ async fn concurrent_batches_complete_on_one_slot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn long_batch_leaves_a_slot_for_other_clients() {
     let cluster = Cluster::new().await;
-    let node = cluster.up("a", &["--workers", "1", "--sequences-max", "4"]).await;
+    let node = cluster.up("a", &["--workers", "1", "--max-num-seqs", "4"]).await;
     let body = json!({"model": node.model, "prompt": vec!["a"; 16], "n": 16, "max_tokens": 30_000, "ignore_eos": true});
     let _batch = stream_from(&node.url("/v1/completions"), &body).await;
     until("the batch uses the spare slots", PATIENCE, async || reservations(&node).await == 3.0).await;

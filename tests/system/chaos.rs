@@ -53,7 +53,7 @@ const ZERO_WHEN_IDLE: [&str; 11] = [
     "starling_router_reservations",
     "starling_streams_open",
     "starling_stream_credit_bytes_outstanding",
-    "starling_transfer_tickets_open",
+    "starling_transfer_leases_open",
     "starling_transfer_leases_open",
     "starling_worker_kv_blocks_pinned",
     "starling_worker_sequences_running",

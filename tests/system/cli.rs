@@ -53,11 +53,11 @@ async fn no_running_node_ends_with_3() {
 async fn the_effective_configuration_names_its_sources() {
     let cluster = Cluster::new().await;
     let out =
-        cluster.command(&["config", "--json", "--workers", "7"]).env("STARLING_KV_MIB", "99").output().await.unwrap();
+        cluster.command(&["config", "--json", "--workers", "7"]).env("STARLING_KV_CACHE_MEMORY_MIB", "99").output().await.unwrap();
     let rows: Vec<Value> = serde_json::from_slice(&out.stdout).unwrap();
     let row = |name: &str| rows.iter().find(|row| row["name"] == name).unwrap().clone();
     assert_eq!((row("workers")["value"].as_str(), row("workers")["source"].as_str()), (Some("7"), Some("flag")));
-    assert_eq!(row("kv-mib")["source"], "environment STARLING_KV_MIB");
+    assert_eq!(row("kv-cache-memory-mib")["source"], "environment STARLING_KV_CACHE_MEMORY_MIB");
     assert!(row("name")["value"].is_null() && row("name")["derived"].is_string());
 }
 

@@ -68,7 +68,7 @@ async fn batch_above_cluster_capacity_completes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_streams_do_not_hold_a_worker() {
     let cluster = Cluster::new().await;
-    let node = start(&cluster, 1_000, &["--sequences-max", "2", "--queue-secs", "2"]).await;
+    let node = start(&cluster, 1_000, &["--max-num-seqs", "2", "--queue-timeout-secs", "2"]).await;
     // Each response is larger than the socket buffers.
     let mut body = completion("a", 30_000);
     body["stream"] = true.into();

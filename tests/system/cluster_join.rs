@@ -88,7 +88,7 @@ async fn a_prompt_goes_to_the_worker_that_holds_its_prefix() {
 async fn greedy_answers_are_equal_in_one_process_and_in_three() {
     let cluster = Cluster::new().await;
     let path = model();
-    let real = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--workers", "1", "--kv-mib", "128"];
+    let real = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--workers", "1", "--kv-cache-memory-mib", "128"];
     let prompts = [
         "Name three rivers.",
         "Write a Python function that adds two numbers.",

@@ -157,7 +157,7 @@ async fn killed_workers_answers_equal_undisturbed_ones_greedy_and_with_every_mem
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let path = model();
-    let real = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--threads", "1", "--kv-mib", "128"];
+    let real = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--threads", "1", "--kv-cache-memory-mib", "128"];
     let args = [&real[..], &["--http", "127.0.0.1:0"]].concat();
     // Workers for prompts take whole requests only when nobody else is left: only the first answers now.
     let idle = [&args[..], &["--worker-role", "prefill"]].concat();

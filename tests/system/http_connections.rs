@@ -71,7 +71,7 @@ async fn idle(node: &Node, after: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn cnt_05_over_sockets_a_client_that_leaves_cancels_in_every_window() {
     let cluster = Cluster::new().await;
-    let node = cluster.up("one", &["--workers", "1", "--sequences-max", "1"]).await;
+    let node = cluster.up("one", &["--workers", "1", "--max-num-seqs", "1"]).await;
     let long = streamed(ask_long(&node.model, "a long story", 1500));
     let running = async |count: f64| {
         let as_many = async || node.metric("starling_worker_sequences_running", "").await == count;
@@ -126,7 +126,7 @@ async fn cnt_05_over_sockets_a_client_that_leaves_cancels_in_every_window() {
 #[tokio::test(flavor = "multi_thread")]
 async fn lif_08_over_sockets_health_is_quick_beside_many_slow_readers() {
     let cluster = Cluster::new().await;
-    let args = ["--workers", "2", "--sequences-max", "512", "--waiting-max", "1024"];
+    let args = ["--workers", "2", "--max-num-seqs", "512", "--max-num-waiting-seqs", "1024"];
     let node = cluster.up("one", &args).await;
     let count = lasting(300, 1500).as_secs() as usize;
     let body = request(&streamed(ask_long(&node.model, "slowly", 2000)));
@@ -304,7 +304,7 @@ async fn lif_04_over_sockets_a_model_that_is_listed_can_be_asked_at_once() {
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     for round in 0..5 {
         let model = format!("model-{round}");
-        let launched = cluster.launch(&model, &["join", &gateway.address], &["--served-name", &model]);
+        let launched = cluster.launch(&model, &["join", &gateway.address], &["--served-model-name", &model]);
         let listed = async || {
             let list = client().get(gateway.url("/v1/models")).send().await.unwrap().text().await.unwrap();
             list.contains(&model)

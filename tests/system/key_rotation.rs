@@ -199,7 +199,7 @@ async fn mesh_a_roll_and_a_node_with_the_old_key_show_no_name_and_no_key_on_the_
     let old = copy(&lab.cluster, "old");
     let egret_key = copy(&lab.cluster, "egret");
     let heron = lab.start(0, "heron-gateway", &[], &["--role", "router,gateway"]).await;
-    let args = ["--served-name", "ibis-model", "--key-file", text(&egret_key)];
+    let args = ["--served-model-name", "ibis-model", "--key-file", text(&egret_key)];
     let egret = lab.start(1, "egret-worker", &[0], &args).await;
     let (names, all) = (["egret-worker", "heron-gateway"], [&heron, &egret]);
     settled("one cluster", PATIENCE, || lab.eyes.one_cluster(&all, &names)).await;

@@ -15,7 +15,7 @@ use crate::support::harness::post;
 use crate::support::harness::until;
 
 /// Room for some 4,000 tokens, one place.
-const SMALL: [&str; 6] = ["--workers", "1", "--sequences-max", "1", "--kv-mib", "16"];
+const SMALL: [&str; 6] = ["--workers", "1", "--max-num-seqs", "1", "--kv-cache-memory-mib", "16"];
 
 /// A prompt of well over a thousand tokens, of which the device of the giver holds two, that no other one begins like.
 fn question(model: &str, kind: usize) -> Value {
@@ -55,7 +55,7 @@ impl World {
         let cluster = Cluster::new().await;
         let mut front = cluster.up("front", &["--role", "router,gateway"]).await;
         let folder = cluster.path().join("blocks");
-        let option = if tier == "host" { ["--kv-host", "64MiB"] } else { ["--kv-disk", folder.to_str().unwrap()] };
+        let option = if tier == "host" { ["--kv-host-size", "64MiB"] } else { ["--kv-disk-dir", folder.to_str().unwrap()] };
         let worker = ["--role", "worker", "--http", "127.0.0.1:0"];
         let giver = cluster.join("giver", &[&front.address], &[&worker[..], &SMALL, &option].concat()).await;
         until("the giver serves", PATIENCE, async || cluster.serving_workers("giver", &front).await == 1).await;
@@ -90,13 +90,13 @@ impl World {
 
     /// Pulls that the taker has made and that brought all they were to.
     async fn pulls(&self) -> f64 {
-        self.taker.metric("starling_worker_sourced_total", "kind=\"pull\",outcome=\"complete\"").await
+        self.taker.metric("starling_worker_remote_kv_requests_total", "kind=\"pull\",outcome=\"complete\"").await
     }
 
     /// No ticket is open at any of these.
     async fn at_rest(&self, nodes: &[&Node]) {
         for node in nodes {
-            let none = async || node.metric("starling_transfer_tickets_open", "").await == 0.0;
+            let none = async || node.metric("starling_transfer_leases_open", "").await == 0.0;
             until("no ticket is open", PATIENCE, none).await;
         }
     }
@@ -120,7 +120,7 @@ async fn pulled_from(tier: &str, words: &str) {
     }
     assert!(world.pulls().await > 0.0, "nothing was pulled:\n{told}\n{}\n{}", taker.tail(), giver.tail());
     assert!(told.contains(words), "{told}");
-    let raised = giver.metric("starling_transfer_raised_blocks_total", &format!("outcome=\"{tier}\"")).await;
+    let raised = giver.metric("starling_transfer_onboarded_blocks_total", &format!("outcome=\"{tier}\"")).await;
     assert!(raised > 16.0, "{raised} blocks were read for the taker");
     world.at_rest(&[giver, taker]).await;
 }

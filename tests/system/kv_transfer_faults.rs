@@ -21,7 +21,7 @@ use crate::support::network::cluster::Lab;
 
 /// What is zero on every process when nothing runs.
 const AT_REST: [&str; 6] = [
-    "starling_transfer_tickets_open",
+    "starling_transfer_leases_open",
     "starling_worker_kv_blocks_pinned",
     "starling_worker_sequences_running",
     "starling_worker_sequences_waiting",
@@ -34,7 +34,7 @@ const LEASE: Duration = Duration::from_secs(5);
 const ANSWER: Duration = Duration::from_secs(30);
 const WORKERS: [(&str, &str); 2] = [("giver", "prefill"), ("taker", "decode")];
 /// Small steps, so that computing a prompt takes a while.
-const SLOW: [&str; 4] = ["--workers", "1", "--batch-tokens-max", "64"];
+const SLOW: [&str; 4] = ["--workers", "1", "--max-num-batched-tokens", "64"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -131,11 +131,11 @@ impl World {
         let begun = Instant::now();
         loop {
             let split = "kind=\"split\",outcome=\"complete\"";
-            let before = self.workers[1].metric("starling_worker_sourced_total", split).await;
+            let before = self.workers[1].metric("starling_worker_remote_kv_requests_total", split).await;
             let question = self.question();
             let first = self.gateway.chat(&question).await;
             // Just after a fault the gateway may know of no worker yet.
-            let after = self.workers[1].metric("starling_worker_sourced_total", split).await;
+            let after = self.workers[1].metric("starling_worker_remote_kv_requests_total", split).await;
             if first.0 == 200 && after > before {
                 return;
             }

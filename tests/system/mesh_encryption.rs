@@ -13,8 +13,8 @@ async fn mesh_no_name_is_readable_on_the_wire_and_a_stranger_changes_nothing() {
     let lab = Lab::new(4).await;
     lab.fabric.rules(|rules| rules.capture = true);
     let g = lab.start(0, "heron-gateway", &[], &["--role", "router,gateway"]).await;
-    let w1 = lab.start(1, "egret-worker", &[0], &["--served-name", "ibis-model"]).await;
-    let mut w2 = lab.start(2, "stork-worker", &[0], &["--served-name", "ibis-model"]).await;
+    let w1 = lab.start(1, "egret-worker", &[0], &["--served-model-name", "ibis-model"]).await;
+    let mut w2 = lab.start(2, "stork-worker", &[0], &["--served-model-name", "ibis-model"]).await;
     let names = ["egret-worker", "heron-gateway", "stork-worker"];
     let all = [&g, &w1, &w2];
     settled("one cluster", PATIENCE, || lab.eyes.one_cluster(&all, &names)).await;

@@ -69,7 +69,7 @@ async fn mesh_d_a_frozen_gateways_workers_stay_and_serve() {
     let g1 = lab.start(0, "g1", &[], GATEWAY).await;
     // The real engine: what a user would notice.
     let path = model();
-    let real = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--threads", "1", "--kv-mib", "64"];
+    let real = ["--engine", "embedded", "--model", path.to_str().unwrap(), "--threads", "1", "--kv-cache-memory-mib", "64"];
     let w1 = lab.start(1, "w1", &[0], &real).await;
     let w2 = lab.start(2, "w2", &[0], &real).await;
     let g2 = lab.start(3, "g2", &[0], GATEWAY).await;

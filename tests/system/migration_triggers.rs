@@ -88,7 +88,7 @@ impl Three {
     }
 
     async fn moved(&self) -> f64 {
-        self.front.metric("starling_gateway_moved_total", "outcome=\"moved\"").await
+        self.front.metric("starling_gateway_migrations_total", "outcome=\"moved\"").await
     }
 
     /// Reads the answers to their ends: all of them are whole, and nothing is left behind.
@@ -100,7 +100,7 @@ impl Three {
         }
         for node in &self.workers {
             assert_eq!(node.metric("starling_worker_tokens_recomputed_total", "").await, 0.0, "{}", node.name);
-            for name in ["starling_worker_kv_blocks_pinned", "starling_transfer_tickets_open"] {
+            for name in ["starling_worker_kv_blocks_pinned", "starling_transfer_leases_open"] {
                 let at_rest = async || node.metric(name, "").await == 0.0;
                 until(name, PATIENCE, at_rest).await;
             }

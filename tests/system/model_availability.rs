@@ -12,8 +12,8 @@ use crate::support::harness::until;
 async fn ded_05_models_are_listed_from_what_the_gateway_knows() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
-    let mut first = cluster.join("w1", &[&gateway.address], &["--served-name", "model"]).await;
-    let second = cluster.join("w2", &[&gateway.address], &["--served-name", "model"]).await;
+    let mut first = cluster.join("w1", &[&gateway.address], &["--served-model-name", "model"]).await;
+    let second = cluster.join("w2", &[&gateway.address], &["--served-model-name", "model"]).await;
     let both =
         async || cluster.serving_workers("w1", &gateway).await + cluster.serving_workers("w2", &gateway).await == 2;
     until("both workers serve", PATIENCE, both).await;

@@ -42,7 +42,7 @@ async fn a_model_in_the_cache_is_served_under_its_name_without_the_hub() {
     let cluster = Cluster::new().await;
     let args =
         ["--engine", "embedded", "--workers", "1", "--model", DEFAULT_MODEL, "--hub-endpoint", "http://127.0.0.1:1"];
-    let node = cluster.up("one", &[&args[..], &["--hub-cache", cache.to_str().unwrap()]].concat()).await;
+    let node = cluster.up("one", &[&args[..], &["--download-dir", cache.to_str().unwrap()]].concat()).await;
     assert_eq!(node.model, DEFAULT_MODEL);
     let (status, body) = node.chat(&ask(DEFAULT_MODEL, "Say hello.", 8)).await;
     assert_eq!(status, 200, "{body}");

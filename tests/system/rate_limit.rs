@@ -70,8 +70,8 @@ async fn a_tenant_that_spent_its_budget_at_one_gateway_is_refused_at_the_other()
         (&"rate_limit_error".into(), &"rate_limit_exceeded".into())
     );
     assert!(body["error"]["message"].as_str().unwrap().contains("search"), "{body}");
-    assert!(one.metric("starling_budget_granted_tokens_total", "").await > 0.0);
-    assert!(one.metric("starling_budget_refused_total", "").await > 0.0);
+    assert!(one.metric("starling_rate_limit_granted_tokens_total", "").await > 0.0);
+    assert!(one.metric("starling_rate_limit_rejected_total", "").await > 0.0);
     // Neither another tenant nor a key without a budget is held back.
     assert!(spend(&two, &one.model, "key-of-ads").await.0 > 0.0);
     for _ in 0..20 {

@@ -29,7 +29,7 @@ fn flags(server: &Foreign) -> Vec<String> {
     let model: PathBuf = model();
     let model = model.to_str().unwrap();
     let flags =
-        ["--engine", "vllm", "--engine-url", &server.url(), "--engine-events", &events, "--engine-replay", &replay];
+        ["--engine", "vllm", "--engine-url", &server.url(), "--kv-events-endpoint", &events, "--kv-events-replay-endpoint", &replay];
     flags.into_iter().chain(["--model", model]).map(str::to_owned).collect()
 }
 

@@ -49,7 +49,7 @@ async fn everything_is_zero_at_rest_after_finished_cancelled_and_refused_request
 #[tokio::test(flavor = "multi_thread")]
 async fn memory_is_flat_over_two_thousand_short_requests() {
     let cluster = Cluster::new().await;
-    let node = cluster.up("one", &["--kv-mib", "32"]).await;
+    let node = cluster.up("one", &["--kv-cache-memory-mib", "32"]).await;
     let load = async |from: u32, count: u32| {
         for start in (from..from + count).step_by(20) {
             let bodies: Vec<_> = (start..start + 20).map(|n| ask(&node.model, &format!("request {n}"), 4)).collect();

@@ -83,7 +83,7 @@ impl Deployment {
     }
 
     async fn add_worker(&self, name: &str, args: &[&str]) -> Node {
-        let args = [args, &["--served-name", MODEL, "--http", "127.0.0.1:0"]].concat();
+        let args = [args, &["--served-model-name", MODEL, "--http", "127.0.0.1:0"]].concat();
         let node = self.cluster.join(name, &[&self.gateway.address], &args).await;
         until("the worker is routable", PATIENCE, async || self.routable_version(name).await.is_some()).await;
         node
@@ -92,7 +92,7 @@ impl Deployment {
     async fn add_embedded_worker(&self, name: &str, model: &Path, args: &[&str]) -> Node {
         let disk = self.cluster.path().join("kv");
         let mut all = vec!["--engine", "embedded", "--threads", "1", "--model", model.to_str().unwrap()];
-        all.extend(["--kv-mib", "16", "--kv-disk", disk.to_str().unwrap(), "--kv-disk-size", "128MiB"]);
+        all.extend(["--kv-cache-memory-mib", "16", "--kv-disk-dir", disk.to_str().unwrap(), "--kv-disk-size", "128MiB"]);
         all.extend(args);
         self.add_worker(name, &all).await
     }
@@ -243,7 +243,7 @@ async fn stream_fails_instead_of_continuing_on_another_version() {
 #[tokio::test(flavor = "multi_thread")]
 async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
     let deployment = Deployment::start().await;
-    let old = deployment.add_worker("old", &["--label", "revision=1", "--sequences-max", "1"]).await;
+    let old = deployment.add_worker("old", &["--label", "revision=1", "--max-num-seqs", "1"]).await;
     let long = ask_long(MODEL, "hello", 20_000);
     let mut running = deployment.gateway.stream(&long).await;
     running.first_text().await;

@@ -45,7 +45,7 @@ async fn the_real_model_answers_and_reuses_a_prefix() {
 #[tokio::test(flavor = "multi_thread")]
 async fn models_health_and_completions_answer() {
     let cluster = Cluster::new().await;
-    let node = cluster.up("one", &["--served-name", "test model"]).await;
+    let node = cluster.up("one", &["--served-model-name", "test model"]).await;
     let list: serde_json::Value = client().get(node.url("/v1/models")).send().await.unwrap().json().await.unwrap();
     assert_eq!(list["data"][0]["id"], "test model");
     for path in ["/health", "/live", "/metrics"] {

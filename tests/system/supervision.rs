@@ -71,7 +71,7 @@ async fn peer_chat(node: &Node, peer: &Node) -> (u16, Value) {
     node.chat(&ask(&peer.model, "all done", 4)).await
 }
 
-const WORKER: [&str; 6] = ["--role", "worker", "--http", "127.0.0.1:0", "--engine-stall-timeout", "3"];
+const WORKER: [&str; 6] = ["--role", "worker", "--http", "127.0.0.1:0", "--engine-stall-timeout-secs", "3"];
 
 async fn health(node: &Node) -> u16 {
     client().get(node.url("/health")).send().await.unwrap().status().as_u16()
@@ -146,7 +146,7 @@ async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn suspended_process_does_not_restart_its_engine() {
     let cluster = Cluster::new().await;
-    let node = cluster.up("one", &["--engine-stall-timeout", "2"]).await;
+    let node = cluster.up("one", &["--engine-stall-timeout-secs", "2"]).await;
     let mut stream = node.stream(&ask_long(&node.model, "a story", 200)).await;
     stream.first_text().await;
     node.signal("STOP").await;

@@ -201,7 +201,7 @@ impl Actor for Worker {
             WorkerMsg::Stalled => {
                 shared.model.recover_from_stall();
                 let timeout = shared.stall_timeout;
-                Err(format!("the engine made no progress within --engine-stall-timeout ({timeout:?})").into())
+                Err(format!("the engine made no progress within --engine-stall-timeout-secs ({timeout:?})").into())
             }
             WorkerMsg::Engine(EngineNews::Ended(reason)) => Err(format!("the engine ended: {reason}").into()),
         }

@@ -20,7 +20,7 @@ pub fn read(value: Option<Value>, max: usize, budget: &ValueBudget) -> Result<Ve
         Some(other) => return Err(wrong("messages", "a list", &other)),
     };
     if items.is_empty() || items.len() > max {
-        let rule = format!("must hold 1 to {max} messages (--messages-max), not {}", items.len());
+        let rule = format!("must hold 1 to {max} messages (--max-messages), not {}", items.len());
         return Err(ValidateError::value("messages", rule));
     }
     items.into_iter().enumerate().map(|(index, item)| message(&format!("messages[{index}]"), item, budget)).collect()

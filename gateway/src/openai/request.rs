@@ -216,7 +216,7 @@ impl ParsedRequest for CompletionRequest {
         if prompts.len() * params.choices as usize > limits.choices_max {
             return Err(ValidateError::value(
                 "n",
-                format!("asks for more than {} choices over all prompts (--choices-max)", limits.choices_max),
+                format!("asks for more than {} choices over all prompts (--max-choices)", limits.choices_max),
             ));
         }
         fields.finish(UNSUPPORTED)?;
@@ -403,7 +403,7 @@ fn prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>, Valid
             if ids.is_empty() && !matches!(rest.first(), None | Some(JsonNode::Value(Value::Number(_)))) =>
         {
             if rest.len() > max {
-                return Err(ValidateError::value("prompt", format!("may hold at most {max} prompts (--prompts-max)")));
+                return Err(ValidateError::value("prompt", format!("may hold at most {max} prompts (--max-prompts)")));
             }
             rest.into_iter().enumerate().map(|(index, node)| prompt(&format!("prompt[{index}]"), node)).collect()
         }

@@ -64,7 +64,7 @@ pub fn read(fields: &mut Fields, max: usize) -> Result<Tools, ValidateError> {
     if items.len() > max {
         return Err(ValidateError::value(
             "tools",
-            format!("may hold at most {max} tools (--tools-max), not {}", items.len()),
+            format!("may hold at most {max} tools (--max-tools), not {}", items.len()),
         ));
     }
     let read = |(index, item)| tool(&format!("tools[{index}]"), item);

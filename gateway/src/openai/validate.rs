@@ -56,7 +56,7 @@ pub enum ValidateError {
         param: Option<String>,
     },
     /// The body holds more JSON values than the gateway parses.
-    #[error("the request has more than {limit} JSON values (--json-values-max); send fewer messages, tools or fields")]
+    #[error("the request has more than {limit} JSON values (--max-json-values); send fewer messages, tools or fields")]
     TooManyValues {
         /// The field in which the limit was reached.
         param: Option<String>,

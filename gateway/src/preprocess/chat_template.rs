@@ -153,7 +153,7 @@ impl ChatTemplate {
     fn classify(&self, error: &Error) -> PromptError {
         let limit = match error.kind() {
             ErrorKind::OutOfFuel => "fuel limit (--template-fuel)",
-            ErrorKind::WriteFailure => "output limit (derived from --body-size-max)",
+            ErrorKind::WriteFailure => "output limit (derived from --max-body-size)",
             _ => return PromptError::Refused(reason(error)),
         };
         self.has_hit_limit.store(true, Ordering::Relaxed);

@@ -59,7 +59,7 @@ pub enum PromptError {
     Refused(String),
     /// Nobody could read the answer.
     #[error(
-        "this model writes tool calls in a way that this server cannot read; with the setting `tool-parser` none, calls stay \
+        "this model writes tool calls in a way that this server cannot read; with the setting `tool-call-parser` none, calls stay \
          in the text"
     )]
     UnreadableCalls,

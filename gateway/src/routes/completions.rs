@@ -86,7 +86,7 @@ fn tokenize(
             let text = text.map_or_else(|| model.text(&ids), Ok)?;
             echo_bytes += text.len();
             if echo_bytes > max {
-                let rule = format!("may repeat at most {max} bytes (--body-size-max); send fewer prompts");
+                let rule = format!("may repeat at most {max} bytes (--max-body-size); send fewer prompts");
                 return Err(ValidateError::value("echo", rule).into());
             }
             batch.echo.push(text);

@@ -109,7 +109,7 @@ async fn tenant_share_of_permits_applies_only_with_several_tenants() {
         assert!(held.iter_mut().all(|reply| reply.now_or_never().is_none()));
         let refused = local.send(request(NOISY, padded(0))).await;
         assert_eq!(refused.status, status);
-        assert!(refused.headers.contains_key("retry-after") && refused.text().contains("--requests-max"));
+        assert!(refused.headers.contains_key("retry-after") && refused.text().contains("--max-concurrent-requests"));
         if tenants.contains(&QUIET) {
             assert_eq!(local.send(request(QUIET, padded(0))).await.status, 200);
         }

@@ -147,7 +147,7 @@ async fn get_metadata(shared: &Shared, path: &str) -> Result<Value, String> {
     match shared.server.get(path, WITHIN).await.map_err(|error| format!("{path}: {error}"))? {
         (200, body) => serde_json::from_slice(&body).map_err(|error| format!("{path} returned invalid JSON: {error}")),
         (404 | 405 | 501, _) => Ok(Value::Null),
-        (status @ (401 | 403), _) => Err(format!("{path} returned status {status}; check --engine-key-file")),
+        (status @ (401 | 403), _) => Err(format!("{path} returned status {status}; check --engine-api-key-file")),
         (status, _) => Err(format!("{path} returned status {status}")),
     }
 }

@@ -57,7 +57,7 @@ impl fmt::Display for ServerUrl {
 
 /// The key in a file, as a header's value.
 pub(crate) fn read_key(path: &Path) -> Result<HeaderValue, String> {
-    let named = |what: String| format!("engine-key-file: {}: {what}", path.display());
+    let named = |what: String| format!("engine-api-key-file: {}: {what}", path.display());
     let text = std::fs::read_to_string(path).map_err(|error| named(error.to_string()))?;
     let key = text.trim();
     let good = (1..=4_096).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic());
@@ -252,7 +252,7 @@ mod tests {
         assert_eq!(key.as_bytes(), b"Bearer s3cret-key");
         assert!(!format!("{key:?}").contains("s3cret"));
         std::fs::write(&path, "two words\n").unwrap();
-        assert!(read_key(&path).unwrap_err().contains("engine-key-file"));
+        assert!(read_key(&path).unwrap_err().contains("engine-api-key-file"));
         assert!(read_key(&folder.path().join("none")).is_err());
     }
 }

@@ -62,7 +62,7 @@ impl ServerWatchdog {
     /// Returns the reason if the server is stalled.
     pub(crate) fn stall_reason(&self) -> Option<String> {
         let timeout = self.config.timeout;
-        self.stalled.then(|| format!("the server made no progress within --engine-stall-timeout ({timeout:?})"))
+        self.stalled.then(|| format!("the server made no progress within --engine-stall-timeout-secs ({timeout:?})"))
     }
 
     /// Records indirect evidence of progress: a KV event or a change in the server's token counters.

@@ -70,7 +70,7 @@ impl fmt::Display for Fault {
             Self::WrongEvents => f.write_str("wrong-events"),
             Self::Say(tokens) => {
                 let tokens: Vec<String> = tokens.iter().map(ToString::to_string).collect();
-                write!(f, "say={}", tokens.join(","))
+                write!(f, "output={}", tokens.join(","))
             }
         }
     }
@@ -80,7 +80,7 @@ impl fmt::Display for Fault {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
     "{0:?} is no fault; write none, hang, crash, slow=FACTOR with a factor above 1 and at most 1000, reject, wrong-events or \
-     say=ID,ID with 1 to 1024 ids of tokens"
+     output=ID,ID with 1 to 1024 ids of tokens"
 )]
 pub struct NoFault(String);
 
@@ -95,8 +95,10 @@ impl FromStr for Fault {
             "crash" => Ok(Self::Crash),
             "reject" => Ok(Self::Reject),
             "wrong-events" => Ok(Self::WrongEvents),
-            other if other.starts_with("say=") => {
-                let tokens: Option<Vec<TokenId>> = other[4..].split(',').map(|id| id.trim().parse().ok()).collect();
+            // `say=` is the former spelling.
+            other if other.starts_with("output=") || other.starts_with("say=") => {
+                let (_, ids) = other.split_once('=').unwrap_or_default();
+                let tokens: Option<Vec<TokenId>> = ids.split(',').map(|id| id.trim().parse().ok()).collect();
                 tokens.and_then(|tokens| Self::Say(tokens).checked()).ok_or_else(wrong)
             }
             other => {
@@ -305,7 +307,7 @@ mod tests {
             assert_eq!(fault.to_string().parse(), Ok(fault));
         }
         for text in
-            ["", "slow", "slow=", "slow=1", "slow=NaN", "slow=1001", "slow=-3", "Hang", "explode", "say=", "say=1,x"]
+            ["", "slow", "slow=", "slow=1", "slow=NaN", "slow=1001", "slow=-3", "Hang", "explode", "output=", "output=1,x"]
         {
             let error = text.parse::<Fault>().expect_err(text);
             assert!(error.to_string().contains("write none, hang"), "{error}");
@@ -330,7 +332,8 @@ mod tests {
     #[test]
     fn an_answer_is_what_it_is_made_to_say() {
         let (mut engine, switch, model) = faulty();
-        switch.set("say=201, 5,5".parse().expect("a fault"));
+        assert_eq!("say=5".parse::<Fault>().ok(), Some(Fault::Say(vec![5])));
+        switch.set("output=201, 5,5".parse().expect("a fault"));
         for id in [1, 2] {
             let stop = StopParams { tokens_max: 40, ..request(&model).stop };
             engine.submit(SequenceRequest { id: SequenceId(id), stop, ..request(&model) }).expect("taken");

@@ -123,7 +123,7 @@ impl ConnectionTable {
             capacity: connections_max + headroom,
             headroom,
             open: AtomicUsize::new(0),
-            busy: Quota::new(Resource { capacity: connections_max, unit: "connections", flag: "connections-max" }),
+            busy: Quota::new(Resource { capacity: connections_max, unit: "connections", flag: "max-connections" }),
             unadmitted_streams: Arc::new(Semaphore::new(UNADMITTED_STREAMS_MAX)),
             queues: Mutex::default(),
         })
