@@ -45,7 +45,7 @@ fmt:            ## format the Rust code
 doc:            ## build the documentation; warnings are errors
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
 
-docs-reference: ## Regenerate the settings and metrics references
+docs-reference: ## regenerate the settings and metrics references
 	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --test reference_docs
 
 ci:             ## run the CI pipeline

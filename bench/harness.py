@@ -24,9 +24,9 @@ DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ANY_PORT = "127.0.0.1:0"
 
 # Prefixes of the Prometheus series that several benchmarks read.
-MIGRATIONS = 'starling_gateway_migrations_total{outcome="moved"}'
+MIGRATIONS = 'starling_gateway_migrations_total{outcome="migrated"}'
 PEER_PULLS = 'starling_worker_remote_kv_requests_total{kind="pull",outcome="complete"}'
-REMOTE_PREFILLS = 'starling_worker_remote_kv_requests_total{kind="split",outcome="complete"}'
+REMOTE_PREFILLS = 'starling_worker_remote_kv_requests_total{kind="remote_prefill",outcome="complete"}'
 RECOMPUTED_TOKENS = "starling_worker_tokens_recomputed_total"
 RUNNING_SEQUENCES = "starling_worker_sequences_running"
 

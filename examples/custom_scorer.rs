@@ -31,7 +31,7 @@ impl Scorer for Grid {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [seed, key] = &args[..] else { return Err("usage: custom_scorer HOST:PORT KEY_FILE".into()) };
-    let policy = routing::policy("scorers = ['ms', { name = 'grid', ms = 2000 }]")?
+    let policy = routing::policy("scorers = ['latency', { name = 'grid', ms = 2000 }]")?
         .with_scorer("grid", |settings| Ok(Grid(settings.number("ms", 0.0..=60_000.0, 50.0)?)));
     let mesh = Mesh::join(JoinConfig::new("solar-router").key_file(key).seed(seed)).await?;
     let node = Node::start(&mesh, NodeOptions { router: true, policy, ..NodeOptions::default() }).await?;

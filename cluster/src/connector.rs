@@ -62,7 +62,7 @@ impl Connector {
         let current = if local { Some(self.incarnation) } else { self.known_incarnation(node) };
         match current {
             Some(current) if incarnation < current || (local && incarnation != current) => {
-                metrics::counter!(Metric::StaleRefused.name(), "what" => "stream").increment(1);
+                metrics::counter!(Metric::StaleRefused.name(), "kind" => "stream").increment(1);
                 Err(StreamError::Stale { node: node.clone(), wanted: incarnation, current })
             }
             Some(_) if local => local::open(&self.endpoints, &self.handlers, node, endpoint, context, body).await,

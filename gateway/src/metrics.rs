@@ -47,7 +47,7 @@ impl Route {
             Self::Chat => "chat_completions",
             Self::Completions => "completions",
             Self::Models => "models",
-            Self::Console => "console",
+            Self::Console => "ui",
             Self::Unknown => "unknown",
         }
     }

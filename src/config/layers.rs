@@ -167,7 +167,7 @@ mod tests {
 
     #[test]
     fn the_policy_may_be_a_table_and_stays_one_line() {
-        let text = "[policy]\nscorers = [\"ms\", { name = \"load\", weight = 2 }]\n[policy.picker]\nname = \"softmin\"";
+        let text = "[policy]\nscorers = [\"latency\", { name = \"load\", weight = 2 }]\n[policy.picker]\nname = \"softmin\"";
         let values = layer(false, file(text), &none, &[]).unwrap();
         let line = &values["policy"].text;
         assert!(line.starts_with('{') && !line.contains('\n') && line.contains("weight = 2"), "{line}");

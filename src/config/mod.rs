@@ -581,7 +581,7 @@ mod tests {
         let policy =
             |text: &str| typed(false, &[("engine", "simulated"), ("policy", text)]).map(|config| config.policy);
         assert_eq!(policy("p2c").unwrap().label(), "p2c");
-        let composed = policy("{ scorers = ['prefix', { name = 'fill', weight = 2.0 }], picker = 'softmin' }").unwrap();
+        let composed = policy("{ scorers = ['prefix', { name = 'batch-utilization', weight = 2.0 }], picker = 'softmin' }").unwrap();
         assert_eq!((composed.label(), composed.scorers.len()), ("composed", 2));
         for (text, key, right) in [
             ("robin", "policy.name", "round-robin"),

@@ -145,7 +145,7 @@ settings! {
     "Remote engine" {
         "engine-url" "URL" default "<none>"
             "Base URL of the vLLM, SGLang, llama.cpp or OpenAI-compatible server"
-            "an address such as http://127.0.0.1:8001, without https, query and password";
+            "an address such as http://127.0.0.1:8001 (no HTTPS, query or credentials)";
         "engine-api-key-file" "FILE" default "<none>"
             "File containing the bearer token for the remote engine"
             "a path to a file with one key";

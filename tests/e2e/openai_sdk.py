@@ -174,7 +174,7 @@ def scripted_output(text):
     """
     printable = [*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)]
     order = printable + [byte for byte in range(0x100) if byte not in printable]
-    return "say=" + ",".join(str(order.index(byte)) for byte in (text + STOP).encode())
+    return "output=" + ",".join(str(order.index(byte)) for byte in (text + STOP).encode())
 
 
 def check_tools(client, model, inject_fault):

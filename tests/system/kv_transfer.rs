@@ -77,7 +77,7 @@ async fn eight_streams_of_a_drained_worker_go_on_at_another_node_and_no_token_is
         assert!(told.done && told.error.is_none(), "{told:?}");
         assert_eq!((format!("{first}{}", told.text), &told.finish), (whole.text.clone(), &whole.finish));
     }
-    let moved = front.metric("starling_gateway_migrations_total", "outcome=\"moved\"").await;
+    let moved = front.metric("starling_gateway_migrations_total", "outcome=\"migrated\"").await;
     assert!(moved >= running, "{moved} of {running} went on elsewhere");
     for node in [&one, &two] {
         assert_eq!(node.metric("starling_worker_tokens_recomputed_total", "").await, 0.0, "{}", node.name);

@@ -130,7 +130,7 @@ impl World {
     async fn splits(&mut self) {
         let begun = Instant::now();
         loop {
-            let split = "kind=\"split\",outcome=\"complete\"";
+            let split = "kind=\"remote_prefill\",outcome=\"complete\"";
             let before = self.workers[1].metric("starling_worker_remote_kv_requests_total", split).await;
             let question = self.question();
             let first = self.gateway.chat(&question).await;

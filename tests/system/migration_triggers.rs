@@ -88,7 +88,7 @@ impl Three {
     }
 
     async fn moved(&self) -> f64 {
-        self.front.metric("starling_gateway_migrations_total", "outcome=\"moved\"").await
+        self.front.metric("starling_gateway_migrations_total", "outcome=\"migrated\"").await
     }
 
     /// Reads the answers to their ends: all of them are whole, and nothing is left behind.

@@ -54,7 +54,7 @@ impl Next {
             Self::Sought(search) => {
                 let found = search.await;
                 if found.is_none() {
-                    count("no_place");
+                    count("no_target");
                 }
                 *self = found.map_or(Self::Nobody, |leg| Self::Found(Box::new(leg)));
             }
@@ -107,7 +107,7 @@ pub(super) fn begins_at(bytes: &[u8]) -> Option<usize> {
 }
 
 fn refuse(worker: &WorkerId, error: Option<&StreamError>) {
-    count("refused");
+    count("rejected");
     let error = error.map_or_else(|| "it ended".to_owned(), ToString::to_string);
     tracing::info!(%worker, error, "a running request was not taken over; it goes on where it is");
 }

@@ -191,7 +191,7 @@ impl Reader {
         let answered = self.journey.answered();
         match next.filter(|(_, bytes)| begins_at(bytes) == Some(answered)) {
             Some((leg, _)) => {
-                count("moved");
+                count("migrated");
                 tracing::debug!(from = %self.leg.worker, to = %leg.worker, answered, "a request goes on elsewhere");
                 self.turn_to(leg);
                 self.pause.moved = true;
@@ -218,7 +218,7 @@ impl Reader {
         // What the lost worker held goes back before the next decision.
         self.leg.hold = None;
         if let Some((leg, _)) = self.next.rescue(self.journey.answered()) {
-            count("moved");
+            count("migrated");
             self.turn_to(leg);
             return Ok(());
         }

@@ -257,7 +257,7 @@ impl PlannerState {
     fn note(&self, model: &ModelId, outlook: &Outlook, carried_out: bool) {
         let news = lock(&self.shared.board).note(model, outlook, carried_out, self.now());
         if news {
-            let outcome = if carried_out { "begun" } else { "advised" };
+            let outcome = if carried_out { "started" } else { "advised" };
             let action = outlook.decision.action.label();
             metrics::counter!(Metric::PlannerDecisions.name(), "action" => action, "outcome" => outcome).increment(1);
             tracing::info!(%model, action = %outlook.decision.action, reason = outlook.decision.reason, outcome, "planner");

@@ -114,7 +114,7 @@ impl Board {
         if *action == Action::Hold || (said && !carried_out) {
             return false;
         }
-        let outcome = if carried_out { "begun" } else { "advised" }.to_owned();
+        let outcome = if carried_out { "started" } else { "advised" }.to_owned();
         let reason = outlook.decision.reason.clone();
         entry.past.push_front(Past { at: now, action: action.clone(), reason, outcome });
         entry.past.truncate(PAST_MAX);
@@ -124,7 +124,7 @@ impl Board {
     /// What was begun last was done, or not.
     pub(super) fn ended(&mut self, model: &ModelId, result: Result<(), String>) {
         let newest = self.entries.get_mut(model).and_then(|entry| entry.past.front_mut());
-        if let Some(past) = newest.filter(|past| past.outcome == "begun") {
+        if let Some(past) = newest.filter(|past| past.outcome == "started") {
             past.outcome = match result {
                 Ok(()) => "done".to_owned(),
                 Err(error) => format!("failed: {error}"),

@@ -65,7 +65,7 @@ impl Actor for BudgetOwner {
         let lease = state.owner.grant(&ask, state.began.elapsed());
         let outcome = match lease.tokens {
             0 => "empty",
-            tokens if tokens < ask.want => "short",
+            tokens if tokens < ask.want => "partial",
             _ => "granted",
         };
         metrics::counter!(Metric::BudgetLeases.name(), "outcome" => outcome).increment(1);

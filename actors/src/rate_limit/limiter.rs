@@ -218,7 +218,7 @@ impl Budgets {
             self.lessee().leased(&ask.tenant, lease, asked);
             return;
         }
-        metrics::counter!(Metric::BudgetLeases.name(), "outcome" => "alone").increment(1);
+        metrics::counter!(Metric::BudgetLeases.name(), "outcome" => "local_fallback").increment(1);
         let gateways = self.count_gateways();
         self.lessee().alone(&ask.tenant, ask.per_minute, gateways, self.now());
     }

@@ -89,7 +89,7 @@ impl State {
             return Ok(None);
         }
         if *wanted != current {
-            metrics::counter!(Metric::StaleRefused.name(), "what" => "question").increment(1);
+            metrics::counter!(Metric::StaleRefused.name(), "kind" => "control").increment(1);
             return Err(stale(node, *wanted, current));
         }
         Ok(Some(envelope))

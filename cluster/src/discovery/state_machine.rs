@@ -207,7 +207,7 @@ impl DirectoryEngine {
             Some(Told::Patches { served, patches }) if self.pulls.asked(ticket).is_some() => {
                 patches.into_iter().for_each(|patch| self.offer(patch));
                 self.pulls.answered(&self.core, ticket, served as usize, &mut self.rng, now);
-                metrics::counter!(Metric::DirectoryPulls.name(), "outcome" => "answered").increment(1);
+                metrics::counter!(Metric::DirectoryPulls.name(), "outcome" => "ok").increment(1);
             }
             _ => {
                 if self.pulls.failed(ticket, &mut self.rng, now) {
@@ -225,7 +225,7 @@ impl DirectoryEngine {
             Ok(_) => {}
             Err(Refused::Gap) => self.pulls.anew(&node),
             Err(Refused::Stale) => {
-                metrics::counter!(Metric::StaleRefused.name(), "what" => "record").increment(1);
+                metrics::counter!(Metric::StaleRefused.name(), "kind" => "record").increment(1);
             }
             Err(refused) => tracing::debug!(%node, %refused, "a record was not taken"),
         }

@@ -27,7 +27,7 @@ const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Runs a call to its end.
 pub(crate) async fn run(shared: &Shared, launch: Launch, outlet: &Outlet) {
     let Launch { id, call, mut reader, .. } = launch;
-    let mut outcome = "answered";
+    let mut outcome = "ok";
     let spoken = async {
         let answer = shared.server.post(call.path, &call.body).await?;
         if answer.status() != 200 {
@@ -71,7 +71,7 @@ fn label(fault: &SequenceFault) -> &'static str {
     match fault {
         SequenceFault::Gone(_) => "gone",
         SequenceFault::Busy(_) => "busy",
-        SequenceFault::Refused(_) => "refused",
+        SequenceFault::Refused(_) => "rejected",
     }
 }
 

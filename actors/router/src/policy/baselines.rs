@@ -37,13 +37,13 @@ impl Scorer for Missing {
     }
 }
 
-/// `fill`: sequences on a worker for each place in its batch; 1 is full. 0 where the places are not known.
+/// `batch-utilization`: sequences on a worker for each place in its batch; 1 is full. 0 where the places are not known.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Fill;
 
 impl Scorer for Fill {
     fn name(&self) -> &'static str {
-        "fill"
+        "batch-utilization"
     }
 
     fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
@@ -102,7 +102,7 @@ impl Scorer for Far {
     }
 }
 
-/// `turns`: the next one in turn.
+/// `round-robin`: the next one in turn.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Turns;
 
@@ -114,7 +114,7 @@ impl Picker for Turns {
     }
 }
 
-/// `any`: any one.
+/// `random`: any one.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct AnyOf;
 

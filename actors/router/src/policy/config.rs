@@ -4,8 +4,8 @@
 //! [policy]
 //! name = "starling"                                    # a preset: its scorers and its picker
 //! # or composed; each given list replaces the preset's:
-//! filters = [{ name = "labels", need = "!spot" }, { name = "topology", label = "zone", prefer = true }]
-//! scorers = [{ name = "ms" }, { name = "topology", weight = 5.0 }]
+//! filters = [{ name = "labels", selector = "!spot" }, { name = "topology", label = "zone", prefer = true }]
+//! scorers = [{ name = "latency" }, { name = "topology", weight = 5.0 }]
 //! picker = { name = "softmin", temperature = 0.1 }
 //! ```
 //!
@@ -108,11 +108,11 @@ impl PolicyName {
     /// Its scorer, if it looks at costs, and its picker.
     const fn parts(self) -> (Option<&'static str>, &'static str) {
         match self {
-            Self::Starling => (Some("ms"), "fairest"),
+            Self::Starling => (Some("latency"), "balanced"),
             Self::Dynamo => (Some("dynamo"), "lowest"),
-            Self::RoundRobin => (None, "turns"),
-            Self::Random => (None, "any"),
-            Self::P2c => (Some("load"), "two-draws"),
+            Self::RoundRobin => (None, "round-robin"),
+            Self::Random => (None, "random"),
+            Self::P2c => (Some("load"), "p2c"),
             Self::LeastLoaded => (Some("load"), "lowest"),
             Self::Session => (Some("session"), "lowest"),
             Self::PrefixHash => (Some("prefix-hash"), "lowest"),
@@ -245,10 +245,10 @@ const FILTERS: &[Known<dyn Filter>] = &[
 ];
 
 const SCORERS: &[Known<dyn Scorer>] = &[
-    ("ms", |params| Ok(Box::new(Cost::make(params)?))),
+    ("latency", |params| Ok(Box::new(Cost::make(params)?))),
     ("dynamo", |params| Ok(Box::new(Dynamo::new(DynamoWeights::read(params)?)))),
     ("load", |_| Ok(Box::new(LeastLoaded))),
-    ("fill", |_| Ok(Box::new(Fill))),
+    ("batch-utilization", |_| Ok(Box::new(Fill))),
     ("kv", |_| Ok(Box::new(KvUse))),
     ("prefix", |_| Ok(Box::new(Missing))),
     ("topology", |params| Ok(Box::new(Far::make(params)?))),
@@ -262,16 +262,16 @@ const SCORERS: &[Known<dyn Scorer>] = &[
 ];
 
 const PICKERS: &[Known<dyn Picker>] = &[
-    ("fairest", |params| {
+    ("balanced", |params| {
         let Fairest { share, ms } = Fairest::default();
-        let (share, ms) = (params.number("share", 0.0..=1.0, share)?, params.number("ms", 0.0..=60_000.0, ms)?);
+        let (share, ms) = (params.number("tolerance", 0.0..=1.0, share)?, params.number("tolerance-ms", 0.0..=60_000.0, ms)?);
         Ok(Box::new(Fairest { share, ms }))
     }),
     ("lowest", |_| Ok(Box::new(Lowest))),
     ("softmin", |params| Ok(Box::new(Softmin::make(params)?))),
-    ("two-draws", |_| Ok(Box::new(TwoDraws))),
-    ("turns", |_| Ok(Box::new(Turns))),
-    ("any", |_| Ok(Box::new(AnyOf))),
+    ("p2c", |_| Ok(Box::new(TwoDraws))),
+    ("round-robin", |_| Ok(Box::new(Turns))),
+    ("random", |_| Ok(Box::new(AnyOf))),
 ];
 
 impl PolicyConfig {
@@ -336,8 +336,8 @@ impl PolicyConfig {
             let made = make(&format!("policy.scorers[{at}]"), "scorer", part, SCORERS, &self.custom.scorers)?;
             scorers.push((part.weight, made));
         }
-        // The tolerance of `fairest` is in milliseconds.
-        let in_ms = self.scorers.is_empty() || self.scorers.iter().any(|part| part.name == "ms");
+        // The tolerance of `balanced` is in milliseconds.
+        let in_ms = self.scorers.is_empty() || self.scorers.iter().any(|part| part.name == "latency");
         let picker = Part::named(if in_ms { picker } else { "lowest" });
         let picker = self.picker.as_ref().unwrap_or(&picker);
         let picker = make("policy.picker", "picker", picker, PICKERS, &BTreeMap::new())?;

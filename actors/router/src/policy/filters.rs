@@ -88,7 +88,7 @@ pub struct Revised {
 
 impl Filter for Revised {
     fn name(&self) -> &'static str {
-        "revised"
+        "revision"
     }
 
     fn prepare(&mut self, question: &Question<'_>) -> bool {
@@ -137,7 +137,7 @@ pub struct Adapted {
 
 impl Filter for Adapted {
     fn name(&self) -> &'static str {
-        "adapted"
+        "lora"
     }
 
     fn prepare(&mut self, question: &Question<'_>) -> bool {
@@ -178,7 +178,7 @@ impl Filter for Tainted {
     }
 }
 
-/// `{ name = "labels", need = "gpu=h200,!spot" }`: workers whose labels do not fit the policy's selector.
+/// `{ name = "labels", selector = "gpu=h200,!spot" }`: workers whose labels do not fit the policy's selector.
 #[derive(Debug, Clone)]
 pub struct Needed {
     selector: Selector,
@@ -189,8 +189,8 @@ pub struct Needed {
 impl Needed {
     pub(super) fn make(params: &mut Params) -> Result<Self, PolicyError> {
         let need =
-            params.text("need")?.ok_or_else(|| params.error("need", "is missing; write need = \"gpu,!spot\""))?;
-        let selector = Selector::parse(&need).map_err(|reason| params.error("need", reason))?;
+            params.text("selector")?.ok_or_else(|| params.error("selector", "is missing; write selector = \"gpu,!spot\""))?;
+        let selector = Selector::parse(&need).map_err(|reason| params.error("selector", reason))?;
         Ok(Self { selector, prefer: params.truth("prefer")?, fits: Vec::new() })
     }
 }

@@ -160,8 +160,8 @@ impl Cost {
     }
 
     pub(super) fn make(params: &mut Params) -> Result<Self, PolicyError> {
-        let harm = params.number("harm", 0.0..=10.0, HARM)?;
-        Ok(Self::new(harm, params.number("later", 0.0..=10.0, LATER)?))
+        let harm = params.number("interference", 0.0..=10.0, HARM)?;
+        Ok(Self::new(harm, params.number("recompute", 0.0..=10.0, LATER)?))
     }
 
     /// Term by term.
@@ -180,7 +180,7 @@ impl Cost {
 
 impl Scorer for Cost {
     fn name(&self) -> &'static str {
-        "ms"
+        "latency"
     }
 
     fn cost(&self, question: &Question<'_>, slot: Slot) -> f64 {
@@ -223,8 +223,8 @@ impl Scorer for Cost {
 
     fn terms(&self, question: &Question<'_>, slot: Slot, told: &mut dyn FnMut(&'static str, f64)) {
         let Terms { queue, prefill, load, place, blocks, harm, later, shared } = self.judge(question, slot);
-        let first = [("queue", queue), ("prefill", prefill), ("place", place), ("blocks", blocks)];
-        for (name, ms) in first.into_iter().chain([("harm", harm), ("later", later)]) {
+        let first = [("queue", queue), ("prefill", prefill), ("batch-slot", place), ("blocks", blocks)];
+        for (name, ms) in first.into_iter().chain([("interference", harm), ("recompute", later)]) {
             told(name, ms);
         }
         if load > 0.0 {

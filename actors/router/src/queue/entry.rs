@@ -76,9 +76,9 @@ impl Reason {
         match self {
             Self::TenantShare => "tenant_share",
             Self::Full => "full",
-            Self::Hopeless => "hopeless",
+            Self::Hopeless => "predicted_timeout",
             Self::Displaced => "displaced",
-            Self::Waited => "waited",
+            Self::Waited => "timeout",
             Self::Deadline => "deadline",
         }
     }

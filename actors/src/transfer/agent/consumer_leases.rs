@@ -65,7 +65,7 @@ impl ConsumerLeases {
         let ticket = self.leases.want(now, wanted);
         let entry = Entry { producer, reserved: Arc::new(reserved), source: None, events: event_tx, progress: progress_tx };
         self.entries.insert(ticket, entry);
-        metrics::gauge!(Metric::TransferTickets.name(), "side" => "taker").increment(1.0);
+        metrics::gauge!(Metric::TransferTickets.name(), "side" => "consumer").increment(1.0);
         ConsumerLease { ticket, events, progress, agent: self.kv.agent.clone(), table: self.id, permit: Some(permit) }
     }
 
@@ -162,6 +162,6 @@ impl Drop for ConsumerLeases {
 }
 
 fn record_end(end: End) {
-    metrics::gauge!(Metric::TransferTickets.name(), "side" => "taker").decrement(1.0);
-    metrics::counter!(Metric::TransferEnded.name(), "side" => "taker", "end" => end.label()).increment(1);
+    metrics::gauge!(Metric::TransferTickets.name(), "side" => "consumer").decrement(1.0);
+    metrics::counter!(Metric::TransferEnded.name(), "side" => "consumer", "outcome" => end.label()).increment(1);
 }

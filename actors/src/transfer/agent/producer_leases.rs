@@ -70,7 +70,7 @@ impl ProducerLeases {
         let (ticket, effects) = self.leases.open(now, request).map_err(|refusal| refused(&refusal))?;
         let (sender, end) = watch::channel(None);
         self.entries.insert(ticket, Entry { region: memory.region, tokens: Vec::new(), end: sender });
-        metrics::gauge!(Metric::TransferTickets.name(), "side" => "holder").increment(1.0);
+        metrics::gauge!(Metric::TransferTickets.name(), "side" => "producer").increment(1.0);
         self.apply(effects);
         Ok(ProducerLease { ticket, memory, end, agent: self.kv.agent.clone(), table: self.id, permit: Some(permit) })
     }
@@ -129,8 +129,8 @@ impl ProducerLeases {
             match effect {
                 HolderEffect::Ended { ticket, end, .. } => {
                     let Some(entry) = self.entries.remove(&ticket) else { continue };
-                    metrics::gauge!(Metric::TransferTickets.name(), "side" => "holder").decrement(1.0);
-                    metrics::counter!(Metric::TransferEnded.name(), "side" => "holder", "end" => end.label()).increment(1);
+                    metrics::gauge!(Metric::TransferTickets.name(), "side" => "producer").decrement(1.0);
+                    metrics::counter!(Metric::TransferEnded.name(), "side" => "producer", "outcome" => end.label()).increment(1);
                     in_use = entry.tokens;
                     in_use.retain(|token| self.grants.revoke(*token) > 0);
                     entry.end.send_replace(Some(end));

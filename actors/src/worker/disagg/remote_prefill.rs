@@ -100,7 +100,7 @@ async fn bring(sourced: &Sourced, prompt: &Arc<[TokenId]>) -> Brought {
     let extra = usize::from(source.compute);
     let blocks = hashes.len() + extra;
     let Ok(Some(Room { here, room })) = port.reserve_blocks(hashes, prompt.clone(), extra).await else {
-        count(source, "no_room");
+        count(source, "no_capacity");
         return Brought::default();
     };
     let first = here.slots().len();
@@ -211,6 +211,6 @@ async fn go_on(sourced: Sourced, prompt: Arc<[TokenId]>, brought: Brought) {
 }
 
 fn count(source: &KvSource, outcome: &'static str) {
-    let kind = if source.compute { "split" } else { "pull" };
+    let kind = if source.compute { "remote_prefill" } else { "pull" };
     metrics::counter!(Metric::WorkerSourced.name(), "kind" => kind, "outcome" => outcome).increment(1);
 }

@@ -230,7 +230,7 @@ fn check(shared: &WorkerShared, request: &WorkerRequest) -> Result<Arc<Port>, Fa
         return Err(Fault::new(FaultKind::NotFound, format!("this is worker {}, not {}", shared.id, request.worker)));
     }
     if request.incarnation != shared.incarnation {
-        metrics::counter!(Metric::StaleRefused.name(), "at" => "worker").increment(1);
+        metrics::counter!(Metric::StaleRefused.name(), "kind" => "worker").increment(1);
         let (given, own) = (request.incarnation, shared.incarnation);
         return Err(Fault::new(
             FaultKind::StaleIncarnation,

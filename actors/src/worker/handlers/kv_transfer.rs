@@ -32,7 +32,7 @@ impl StreamHandler for KvDoor {
             match admit(&shared, &body).await {
                 Err(fault) => {
                     let end = fault.kind.label();
-                    metrics::counter!(Metric::TransferEnded.name(), "side" => "refused", "end" => end).increment(1);
+                    metrics::counter!(Metric::TransferEnded.name(), "side" => "rejected", "outcome" => end).increment(1);
                     acceptor.reject(fault);
                 }
                 Ok((held, in_flight, reply)) => {

@@ -79,7 +79,7 @@ pub(crate) async fn answer(
         let peer = hear(&mut connection, &mut decoder).await?;
         if let Err(why) = check(tls, &connection, ours, &peer).and_then(|()| admit(&peer)) {
             if matches!(why, Closing::Stale { .. }) {
-                metrics::counter!(Metric::StaleRefused.name(), "what" => "link").increment(1);
+                metrics::counter!(Metric::StaleRefused.name(), "kind" => "link").increment(1);
             }
             say(&mut connection, &Frame::Goodbye(why.clone())).await?;
             connection.shutdown().await?;

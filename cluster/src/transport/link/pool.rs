@@ -303,7 +303,7 @@ impl State {
     fn settle(&self, old: &Mux, new: &Mux) {
         if old.incarnation != new.incarnation {
             let (dead, life) = if old.incarnation < new.incarnation { (old, new) } else { (new, old) };
-            metrics::counter!(Metric::StaleRefused.name(), "what" => "link").increment(1);
+            metrics::counter!(Metric::StaleRefused.name(), "kind" => "link").increment(1);
             // The goodbye first: a link that is over says nothing, and the earlier life may only have been frozen. It
             // would wait for credits of streams that nobody reads any more.
             dead.close(Closing::Leaving);

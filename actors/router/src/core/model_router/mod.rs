@@ -99,7 +99,7 @@ impl Desk {
     /// A desk without workers. Desks of different seeds break first ties differently.
     #[must_use]
     pub fn new(policy: Policy, seed: u64) -> Self {
-        let by_ms = policy.scorers.iter().any(|(_, scorer)| scorer.name() == "ms");
+        let by_ms = policy.scorers.iter().any(|(_, scorer)| scorer.name() == "latency");
         Self {
             fleet: Fleet::default(),
             policy,

@@ -16,27 +16,27 @@ fn every_name_builds_and_reads_back() {
 
 #[test]
 fn a_policy_is_composed_from_a_file_and_nonsense_is_named() {
-    let both = "scorers = [{ name = 'ms', harm = 0 }, { name = 'load', weight = 2.5 }, 'kv']\npicker = 'lowest'";
+    let both = "scorers = [{ name = 'latency', interference = 0 }, { name = 'load', weight = 2.5 }, 'kv']\npicker = 'lowest'";
     let config = read(both).expect("reads");
     let policy = config.build().expect("a policy");
     let named: Vec<_> = policy.scorers.iter().map(|(weight, scorer)| (*weight, scorer.name())).collect();
-    assert_eq!(named, [(1.0, "ms"), (2.5, "load"), (1.0, "kv")]);
+    assert_eq!(named, [(1.0, "latency"), (2.5, "load"), (1.0, "kv")]);
     assert_eq!(policy.name, "composed");
     let filtered = read("name = 'dynamo'\nfilters = ['topology']").expect("reads").build().expect("a policy");
     assert_eq!((filtered.name, filtered.filters.len()), ("dynamo", 8));
     for (text, key, right) in [
         ("scorers = [{ name = 'luck' }]", "policy.scorers[0].name", "prefix-hash"),
-        ("scorers = ['ms', { name = 'laod' }]", "policy.scorers[1].name", "did you mean load?"),
-        ("scorers = [{ name = 'ms', weight = 0.0 }]", "policy.scorers[0].weight", "not 0"),
-        ("scorers = [{ name = 'ms', weight = 'much' }]", "policy.scorers[0].weight", "finite number"),
-        ("scorers = [{ name = 'ms', ham = 1 }]", "policy.scorers[0].ham", "did you mean harm?"),
+        ("scorers = ['latency', { name = 'laod' }]", "policy.scorers[1].name", "did you mean load?"),
+        ("scorers = [{ name = 'latency', weight = 0.0 }]", "policy.scorers[0].weight", "not 0"),
+        ("scorers = [{ name = 'latency', weight = 'much' }]", "policy.scorers[0].weight", "finite number"),
+        ("scorers = [{ name = 'latency', interferences = 1 }]", "policy.scorers[0].interferences", "did you mean interference?"),
         ("scorers = [{ weight = 1 }]", "policy.scorers[0].name", "missing"),
-        ("scorers = 'ms'", "policy.scorers", "must be a list"),
-        ("picker = 'best'", "policy.picker.name", "two-draws"),
+        ("scorers = 'latency'", "policy.scorers", "must be a list"),
+        ("picker = 'best'", "policy.picker.name", "p2c"),
         ("picker = { name = 'softmin', temperature = -1 }", "policy.picker.temperature", "from 0 to 100"),
         ("picker = { name = 'lowest', temperature = 1 }", "policy.picker.temperature", "no settings"),
-        ("filters = [{ name = 'labels' }]", "policy.filters[0].need", "missing"),
-        ("filters = [{ name = 'labels', need = 'a b' }]", "policy.filters[0].need", "KEY=VALUE"),
+        ("filters = [{ name = 'labels' }]", "policy.filters[0].selector", "missing"),
+        ("filters = [{ name = 'labels', selector = 'a b' }]", "policy.filters[0].selector", "KEY=VALUE"),
         ("naem = 'dynamo'", "policy.naem", "did you mean name?"),
         ("name = 'dinamo'", "policy.name", "did you mean dynamo?"),
     ] {

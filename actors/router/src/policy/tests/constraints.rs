@@ -61,12 +61,12 @@ fn filters_of_the_configuration_need_or_prefer() {
     };
     let here = |zone: &str| Labels::from([("zone".to_owned(), zone.to_owned())]);
     let any = Wishes::default();
-    let turns = "picker = 'turns'\nfilters = ";
-    let mut needed = composed(&format!("{turns}[{{ name = 'labels', need = 'gpu=a|b' }}]"));
+    let turns = "picker = 'round-robin'\nfilters = ";
+    let mut needed = composed(&format!("{turns}[{{ name = 'labels', selector = 'gpu=a|b' }}]"));
     assert_eq!(reached(&mut needed, &any, None), [0, 1]);
-    let mut nobody = composed(&format!("{turns}[{{ name = 'labels', need = 'gpu=c' }}]"));
+    let mut nobody = composed(&format!("{turns}[{{ name = 'labels', selector = 'gpu=c' }}]"));
     assert_eq!(reached(&mut nobody, &any, None), Vec::<usize>::new());
-    let mut preferred = composed(&format!("{turns}[{{ name = 'labels', need = 'gpu=c', prefer = true }}]"));
+    let mut preferred = composed(&format!("{turns}[{{ name = 'labels', selector = 'gpu=c', prefer = true }}]"));
     assert_eq!(reached(&mut preferred, &any, None), [0, 1, 2]);
     let mut zone = composed(&format!("{turns}['topology']"));
     assert_eq!(reached(&mut zone, &any, Some(&here("south"))), [1]);
@@ -83,7 +83,7 @@ fn filters_of_the_configuration_need_or_prefer() {
 
 #[test]
 fn a_wish_is_worth_waiting_for_and_a_preference_only_while_its_workers_take_more() {
-    let text = "picker = 'turns'\nfilters = [{ name = 'topology', prefer = true }]";
+    let text = "picker = 'round-robin'\nfilters = [{ name = 'topology', prefer = true }]";
     let mut bench = Bench::of(read(text).expect("reads").build().expect("a policy"), 2);
     let rooms = crate::workers::admission::Rooms::default();
     bench.desk = std::mem::replace(&mut bench.desk, Desk::new(PolicyConfig::default().build().expect("one"), 1))

@@ -119,7 +119,7 @@ fn bal_a_common_beginning_is_no_conversation() {
     }
     assert_ne!(bench.decide(&hashes(9, 128), &[(3, 32)], None).worker, worker(3));
     let terms = bench.desk.explain(RequestId(1))[0].candidates[0].terms.clone();
-    assert!(terms.iter().any(|(name, ms)| *name == "later" && *ms == 0.0), "{terms:?}");
+    assert!(terms.iter().any(|(name, ms)| *name == "recompute" && *ms == 0.0), "{terms:?}");
 }
 
 /// One of equal workers drew the long conversations: new ones go to the others until all had as much.
