@@ -274,7 +274,7 @@ impl Node {
 /// Raises the boot counter above a past life; whether that was the trouble and is mended.
 fn step_over(home: &Home, failed: &Failed) -> bool {
     let Failed::Outlived { past, .. } = failed else { return false };
-    let raised = membership::boot::raise_above(&home.dir, *past);
+    let raised = membership::boot_counter::raise_above(&home.dir, *past);
     raised.inspect_err(|error| tracing::error!(%error, "the boot counter was not raised")).is_ok()
 }
 
