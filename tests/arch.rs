@@ -1,184 +1,246 @@
-//! The shape of the workspace, as a test: who may import whom, and which folders stay free of I/O and clocks.
+//! Architecture tests: the crate graph, I/O-free modules, module headers and import cycles.
 
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
+mod arch {
+    pub(crate) mod cycles;
+    pub(crate) mod modules;
+}
+
 use std::fs;
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Each crate of the workspace and the crates of the workspace it may name. Benchmarks and tests may use all.
-const MAY_USE: &[(&str, &[&str])] = &[
-    ("starling-ids", &[]),
+use serde::Deserialize;
+
+use arch::cycles::forbidden_cycles;
+use arch::modules::ModuleTree;
+
+const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// The workspace crates that each crate may depend on outside tests, without the `starling-` prefix. The root package
+/// and the benchmarks may depend on any of them.
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
+    ("ids", &[]),
+    ("metrics", &[]),
+    ("balance", &[]),
+    ("hub", &[]),
     ("ucx-sys", &[]),
-    ("starling-kv", &["starling-ids", "ucx-sys"]),
-    ("starling-cuda", &["starling-kv"]),
-    ("starling-cluster", &["starling-ids"]),
-    ("starling-engine", &["starling-ids", "starling-kv"]),
-    ("starling-actors", &["starling-ids", "starling-kv", "starling-cluster", "starling-engine"]),
-    ("starling-gateway", &["starling-ids", "starling-actors"]),
-    ("starling-sim", &["starling-ids", "starling-kv", "starling-engine", "starling-actors"]),
-    ("starling-bench-transfer", &["starling-kv"]),
+    ("cluster", &["ids", "metrics"]),
+    ("sdk", &["ids", "metrics", "balance", "cluster"]),
+    ("kv", &["ids"]),
+    ("kv-transport", &["kv", "ucx-sys"]),
+    ("cuda", &["kv", "kv-transport"]),
+    ("protocol", &["ids", "kv"]),
+    ("router", &["ids", "metrics", "balance", "kv", "protocol"]),
+    ("engine", &["ids", "kv", "kv-transport", "protocol"]),
+    ("backend-cpu", &["ids", "kv", "kv-transport", "protocol", "engine"]),
+    ("backend-remote", &["ids", "metrics", "kv", "protocol", "engine"]),
+    ("actors", &["ids", "metrics", "balance", "cluster", "sdk", "kv", "kv-transport", "protocol", "router", "engine"]),
+    ("gateway", &["ids", "metrics", "protocol"]),
+    ("sim", &["ids", "balance", "kv", "protocol", "router", "engine"]),
+    ("membership-sim", &["ids", "cluster"]),
 ];
 
-/// Folders and files that decide. Files that begin with a line `//! Shell: …` say why they are exempt.
-const PURE: &[&str] = &[
-    "cluster/ids/src",
-    "cluster/src/discovery/record.rs",
-    "cluster/src/keys/rules.rs",
-    "cluster/src/keys/view.rs",
-    "cluster/src/security/ring.rs",
-    "cluster/src/program/budget.rs",
-    "cluster/src/program/error.rs",
-    "cluster/src/program/instances.rs",
-    "cluster/src/program/pick.rs",
-    "cluster/src/near.rs",
-    "cluster/src/stream/baggage.rs",
-    "cluster/src/stream/fault.rs",
-    "cluster/src/stream/window.rs",
-    "cluster/src/wire",
-    "kv/src",
-    "actors/src/plan",
-    "actors/src/route",
-    "actors/src/transfer",
-    "actors/engine/src/scheduler",
+/// The router and every workspace crate that it may depend on.
+const RUNTIME_FREE_CRATES: &[&str] = &["router", "protocol", "kv", "balance", "metrics", "ids"];
+const RUNTIME_CRATES: &[&str] = &["tokio", "ractor", "ractor_cluster", "axum", "hyper", "reqwest"];
+
+/// Files and folders that must use neither [`RUNTIME_CRATES`] nor [`IO_PATHS`], so that they can be simulated and
+/// tested deterministically.
+const IO_FREE: &[&str] = &[
+    "actors/backends/remote/src/kv_events",
+    "actors/backends/remote/src/protocol",
+    "actors/backends/remote/src/sequence.rs",
+    "actors/backends/remote/src/server_metrics.rs",
+    "actors/backends/remote/src/sse.rs",
+    "actors/backends/remote/src/tokenizer.rs",
     "actors/engine/src/sampling",
-    "actors/engine/src/sidecar/dialect",
-    "actors/engine/src/sidecar/flight.rs",
-    "actors/engine/src/sidecar/gauges.rs",
-    "actors/engine/src/sidecar/inventory.rs",
-    "actors/engine/src/sidecar/sse.rs",
-    "actors/engine/src/sidecar/words.rs",
-    "actors/engine/src/sidecar/zmtp.rs",
-    "gateway/src/prompt",
-    "gateway/src/text",
+    "actors/engine/src/scheduler",
+    "actors/protocol",
+    "actors/router",
+    "actors/src/planner/policy",
+    "actors/src/rate_limit/quota",
+    "actors/src/transfer/lease",
+    "cluster/balance",
+    "cluster/ids",
+    "cluster/metrics",
+    "cluster/sdk/src/client/picker.rs",
+    "cluster/sdk/src/discovery/instances.rs",
+    "cluster/sdk/src/error.rs",
+    "cluster/src/error.rs",
+    "cluster/src/key_rotation/preconditions.rs",
+    "cluster/src/key_rotation/status.rs",
+    "cluster/src/limits.rs",
+    "cluster/src/record",
+    "cluster/src/security/keys/ring.rs",
+    "cluster/src/transport/stream/window.rs",
+    "cluster/src/transport/wire",
     "gateway/src/openai",
+    "gateway/src/postprocess",
+    "gateway/src/preprocess",
+    "kv/src",
+    "kv/transport/src/batch.rs",
+    "kv/transport/src/descriptor.rs",
+    "kv/transport/src/error.rs",
+    "kv/transport/src/grant.rs",
+    "kv/transport/src/protocol.rs",
+    "kv/transport/src/range_lock.rs",
+    "kv/transport/src/server_backend.rs",
+    "kv/transport/src/ucx/address.rs",
+    "kv/transport/src/ucx/rma_plan.rs",
+    "src/admin/responses.rs",
     "src/config/layers.rs",
     "src/config/settings.rs",
-    "src/control/rows.rs",
 ];
 
-/// What a pure file must not name, and what it should take instead.
-const BANNED: &[(&str, &str)] = &[
-    ("tokio::", "return an effect; the shell performs it"),
-    ("ractor::", "return an effect; the shell performs it"),
-    ("axum::", "return data; the server turns it into a response"),
-    ("std::net::Tcp", "return an effect; the shell performs it"),
-    ("std::net::Udp", "return an effect; the shell performs it"),
-    ("Instant::now", "take `now` as an argument"),
-    ("SystemTime::now", "take the time as an argument"),
-    ("rand::rng", "take a seed or a generator as an argument"),
-    ("thread_rng", "take a seed or a generator as an argument"),
+/// Files under [`IO_FREE`] that are exempt.
+const IO_FREE_EXCEPTIONS: &[&str] = &[
+    // Owns the ZeroMQ sockets.
+    "actors/backends/remote/src/kv_events/subscriber.rs",
+    // Own the files and threads of the offload tiers.
+    "kv/src/offload/disk.rs",
+    "kv/src/offload/store.rs",
 ];
 
-fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR"))
+/// Path fragments that indicate I/O, a clock or unseeded randomness.
+const IO_PATHS: &[&str] =
+    &["std::fs::", "net::Tcp", "net::Udp", "Instant::now", "SystemTime::now", "rand::rng::", "rand::random"];
+
+#[derive(Deserialize)]
+struct Metadata {
+    packages: Vec<Package>,
 }
 
-fn workspace_edges() -> BTreeMap<String, BTreeSet<String>> {
-    let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let output = Command::new(cargo)
+#[derive(Deserialize)]
+struct Package {
+    name: String,
+    manifest_path: PathBuf,
+    dependencies: Vec<Dependency>,
+}
+
+#[derive(Deserialize)]
+struct Dependency {
+    name: String,
+    kind: Option<String>,
+    /// Set for workspace crates.
+    path: Option<PathBuf>,
+}
+
+impl Package {
+    fn non_dev_dependencies(&self) -> impl Iterator<Item = &Dependency> {
+        self.dependencies.iter().filter(|dependency| dependency.kind.as_deref() != Some("dev"))
+    }
+
+    fn module_trees(&self) -> impl Iterator<Item = ModuleTree> {
+        let roots = ["src/lib.rs", "src/main.rs"].map(|root| self.manifest_path.with_file_name(root));
+        roots.into_iter().filter(|root| root.exists()).map(|root| ModuleTree::parse(&root))
+    }
+}
+
+fn workspace_packages() -> Vec<Package> {
+    let output = Command::new(env!("CARGO"))
         .args(["metadata", "--format-version", "1", "--no-deps", "--offline"])
-        .current_dir(root())
+        .current_dir(ROOT)
         .output()
-        .expect("cargo metadata runs");
+        .expect("failed to run cargo metadata");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).expect("metadata is JSON");
-    let packages = metadata["packages"].as_array().expect("packages");
-    let name = |value: &serde_json::Value| value["name"].as_str().expect("a name").to_owned();
-    let members: BTreeSet<String> = packages.iter().map(name).collect();
-    let edges = |package: &serde_json::Value| {
-        let dependencies = package["dependencies"].as_array().expect("dependencies").iter();
-        let normal = dependencies.filter(|dependency| dependency["kind"].is_null());
-        normal.map(name).filter(|dependency| members.contains(dependency)).collect()
-    };
-    packages.iter().map(|package| (name(package), edges(package))).collect()
+    serde_json::from_slice::<Metadata>(&output.stdout).expect("invalid cargo metadata").packages
 }
 
-#[test]
-fn crates_import_only_what_the_picture_allows() {
-    let edges = workspace_edges();
-    for (name, allowed) in MAY_USE {
-        let used = edges.get(*name).unwrap_or_else(|| panic!("{name} is not in the workspace"));
-        let forbidden: Vec<_> = used.iter().filter(|used| !allowed.contains(&used.as_str())).collect();
-        assert!(forbidden.is_empty(), "{name} must not depend on {forbidden:?}; it may use {allowed:?}");
-    }
-    let placed: BTreeSet<&str> = MAY_USE
-        .iter()
-        .map(|(name, _)| *name)
-        .chain(["starling", "starling-bench", "starling-bench-http", "starling-gpu-check"])
-        .collect();
-    let strangers: Vec<_> = edges.keys().filter(|name| !placed.contains(name.as_str())).collect();
-    assert!(strangers.is_empty(), "crates without a place in the picture: {strangers:?}");
+fn short_name(name: &str) -> &str {
+    name.trim_start_matches("starling-")
 }
 
-#[test]
-fn nothing_but_benches_depends_on_the_root() {
-    for (name, used) in workspace_edges() {
-        let root_used = used.contains("starling") || used.contains("starling-bench");
-        assert!(!root_used || name == "starling-bench", "{name} depends on the root package");
-    }
+fn is_under(path: &Path, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| path.starts_with(Path::new(ROOT).join(prefix)))
 }
 
-fn rust_files(path: &Path, found: &mut Vec<PathBuf>) {
-    if path.is_file() {
-        found.push(path.to_owned());
-        return;
-    }
-    for entry in fs::read_dir(path).unwrap_or_else(|e| panic!("{}: {e}", path.display())).flatten() {
+fn rust_files(directory: &Path) -> Vec<PathBuf> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(directory).expect("failed to list a source directory").flatten() {
         let path = entry.path();
-        if path.is_dir() || path.extension().is_some_and(|extension| extension == "rs") {
-            rust_files(&path, found);
+        if path.is_dir() && !path.ends_with("target") {
+            files.extend(rust_files(&path));
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.push(path);
         }
     }
-}
-
-/// The part of a file before its test module, without comment lines.
-fn production(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    let mut tests = false;
-    text.lines().enumerate().filter(move |(_, line)| {
-        tests |= line.starts_with("mod tests {");
-        !tests && !line.trim_start().starts_with("//")
-    })
+    files
 }
 
 #[test]
-fn pure_files_import_no_io_no_clock_no_chance() {
-    let mut faults = Vec::new();
-    let mut looked_at = 0;
-    for place in PURE {
-        let mut files = Vec::new();
-        rust_files(&root().join(place), &mut files);
-        for file in files.iter().filter(|file| !file.ends_with("tests.rs")) {
-            let text = fs::read_to_string(file).expect("source is readable");
-            if text.lines().any(|line| line.starts_with("//! Shell:")) {
-                continue;
-            }
-            looked_at += 1;
-            for (number, line) in production(&text) {
-                for (word, instead) in BANNED.iter().filter(|(word, _)| line.contains(word)) {
-                    faults.push(format!("{}:{}: `{word}`: {instead}", file.display(), number + 1));
-                }
-            }
+fn crates_depend_only_on_allowed_crates() {
+    for package in workspace_packages() {
+        let name = short_name(&package.name);
+        if name == "starling" || is_under(&package.manifest_path, &["bench"]) {
+            continue;
+        }
+        let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(listed, _)| *listed == name) else {
+            panic!("add {name} to ALLOWED_DEPENDENCIES");
+        };
+        for dependency in package.non_dev_dependencies() {
+            let used = short_name(&dependency.name);
+            let is_forbidden = match dependency.path {
+                Some(_) => !allowed.contains(&used),
+                None => RUNTIME_FREE_CRATES.contains(&name) && RUNTIME_CRATES.contains(&used),
+            };
+            assert!(!is_forbidden, "{name} must not depend on {used}");
         }
     }
-    assert!(faults.is_empty(), "pure files must stay pure:\n{}", faults.join("\n"));
-    assert!(looked_at > 10, "only {looked_at} files were found; has a folder moved?");
 }
 
 #[test]
-fn every_source_file_says_what_it_is_for() {
-    let mut silent = Vec::new();
-    for place in ["src", "cluster", "kv", "actors", "gateway", "bench", "tests", "examples"] {
-        let mut files = Vec::new();
-        rust_files(&root().join(place), &mut files);
-        // A `tests.rs` beside its code says what it is for by its name.
-        for file in files.into_iter().filter(|file| !file.ends_with("tests.rs")) {
-            let text = fs::read_to_string(&file).expect("source is readable");
-            if !text.starts_with("//! ") || text.lines().next().is_some_and(|line| line.len() < 20) {
-                silent.push(file.display().to_string());
+fn only_benchmarks_depend_on_benchmarks() {
+    for package in workspace_packages().iter().filter(|package| !is_under(&package.manifest_path, &["bench"])) {
+        for path in package.dependencies.iter().filter_map(|dependency| dependency.path.as_ref()) {
+            assert!(!is_under(path, &["bench"]), "{} must not depend on {}", package.name, path.display());
+        }
+    }
+}
+
+#[test]
+fn io_free_modules_use_no_io_clock_or_unseeded_randomness() {
+    let mut violations = Vec::new();
+    for path in IO_FREE.iter().chain(IO_FREE_EXCEPTIONS).filter(|path| !Path::new(ROOT).join(path).exists()) {
+        violations.push(format!("{path} is listed but does not exist"));
+    }
+    for module in
+        workspace_packages().iter().flat_map(Package::module_trees).flat_map(|tree| tree.modules.into_values())
+    {
+        if !is_under(&module.file, IO_FREE) || is_under(&module.file, IO_FREE_EXCEPTIONS) {
+            continue;
+        }
+        for segments in module.references() {
+            let path = segments.join("::");
+            let is_io = IO_PATHS.iter().any(|fragment| format!("{path}::").contains(fragment));
+            if is_io || RUNTIME_CRATES.contains(&segments[0].as_str()) {
+                violations.push(format!("{} uses {path}", module.file.display()));
             }
         }
     }
-    assert!(silent.is_empty(), "files that do not open with `//!` and a sentence:\n{}", silent.join("\n"));
+    assert!(violations.is_empty(), "return effects, and take time and seeds as arguments:\n{}", violations.join("\n"));
+}
+
+#[test]
+fn every_source_file_has_a_module_header() {
+    let has_header = |file: &Path| {
+        let text = fs::read_to_string(file).expect("failed to read a source file");
+        text.lines().next().is_some_and(|line| line.starts_with("//! ") && line.len() >= 20 && !line.contains("TODO"))
+    };
+    let missing: Vec<_> = ["src", "cluster", "kv", "actors", "gateway", "bench", "tests", "examples"]
+        .iter()
+        .flat_map(|directory| rust_files(&Path::new(ROOT).join(directory)))
+        .filter(|file| !file.ends_with("tests.rs") && !has_header(file))
+        .collect();
+    assert!(missing.is_empty(), "files must start with a `//!` summary of at least 20 characters: {missing:#?}");
+}
+
+#[test]
+fn modules_have_no_forbidden_import_cycles() {
+    let mut violations = Vec::new();
+    for package in workspace_packages() {
+        for cycle in package.module_trees().flat_map(|tree| forbidden_cycles(&tree)) {
+            violations.push(format!("{}: {cycle}", package.name));
+        }
+    }
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }

@@ -1,4 +1,4 @@
-//! Shell: cache of loaded tokenizers and chat templates, keyed by bundle digest.
+//! Cache of loaded tokenizers and chat templates, keyed by bundle digest.
 //!
 //! A bundle is fetched and parsed once, however many requests wait for it; a failure is not kept. Models
 //! that nobody serves any more are forgotten by [`PromptModels::retain`].

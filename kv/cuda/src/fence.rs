@@ -1,4 +1,4 @@
-//! Shell: the end of work on a GPU, as a future.
+//! The end of work on a GPU, as a future.
 //!
 //! The GPU itself reports it (`cuLaunchHostFunc`), so nothing polls and no thread waits. Bounds: the caller's deadline. A
 //! GPU that failed reports nothing; [`Fence::wait`] and every poll ask it too, and the fault is the outcome.

@@ -1,4 +1,4 @@
-//! Shell: one GPU, if there is one.
+//! One GPU, if there is one.
 //!
 //! Owns the context and the loaded kernels. Called first of all; every other type holds a handle of it.
 

@@ -1,4 +1,4 @@
-//! Shell: another process's GPU memory, mapped into this process.
+//! Another process's GPU memory, mapped into this process.
 //!
 //! Closed when the last handle and the last use by a kernel are gone. Its owner must keep it allocated until then: the
 //! lease of the transfer ticket says how long.

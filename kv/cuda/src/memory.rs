@@ -1,4 +1,4 @@
-//! Shell: memory on a GPU, and the ticket by which another process of this machine reaches it.
+//! Memory on a GPU, and the ticket by which another process of this machine reaches it.
 //!
 //! Allocated with `cuMemAlloc`, in one piece, because memory of the driver's pools cannot be shared between processes.
 //! Freed when the last handle and the last use by a kernel are gone.

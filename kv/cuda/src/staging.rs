@@ -1,4 +1,4 @@
-//! Shell: host memory that a GPU reaches and that every transport can move.
+//! Host memory that a GPU reaches and that every transport can move.
 //!
 //! Owns a shared region, pinned for the GPU for as long as a handle, a lease or a kernel uses it. What is leased to whom
 //! is decided by [`Pieces`], which is pure. Bounds: the region; a lease that does not fit now is refused at once.

@@ -1,4 +1,4 @@
-//! Shell: a queue of work on a GPU: copies of scattered pages, and their sums.
+//! A queue of work on a GPU: copies of scattered pages, and their sums.
 //!
 //! Called by workers and by `bench/gpu`. Work of one stream runs in order; two streams run side by side. Bounds: the page
 //! lists of all work on its way fit `LIST_BYTES` of pinned memory; work that does not fit is refused at once.

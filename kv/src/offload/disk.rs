@@ -1,4 +1,4 @@
-//! Shell: the files of the disk tier. One folder holds `blocks` (places of equal size), `index` (lines that are only ever
+//! The files of the disk tier. One folder holds `blocks` (places of equal size), `index` (lines that are only ever
 //! appended) and `lock`.
 //!
 //! Called by the tiers' threads; calls the file system. Never: decides what lies where, trusts what it reads (the record's

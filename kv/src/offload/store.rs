@@ -1,4 +1,4 @@
-//! Shell: the tiers at work: one book under a lock, threads that read and write the disk, a clock.
+//! The tiers at work: one book under a lock, threads that read and write the disk, a clock.
 //!
 //! Owned by an engine and called by its thread; calls the book, the disk. Every call but [`Tiers::arrived`] and
 //! [`Tiers::close`] holds the lock for microseconds and waits for no disk.

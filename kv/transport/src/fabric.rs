@@ -1,4 +1,4 @@
-//! Shell: the data plane of one process: its host, its listeners and the transports that this machine has.
+//! The data plane of one process: its host, its listeners and the transports that this machine has.
 //!
 //! Owned by the transfer agent; calls everything here. If it is dropped, its threads end and its peers see `PeerGone`.
 

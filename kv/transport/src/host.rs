@@ -1,4 +1,4 @@
-//! Shell: the serving side of a process: its regions, its grants, its door, and whether it still runs.
+//! The serving side of a process: its regions, its grants, its door, and whether it still runs.
 //!
 //! Owned by the fabric; read by every serving path. The table of hosts in this process is what `mem` connects through.
 //! Bounds: `REGIONS_MAX` regions; regions stay registered until the host ends, because peers name them by number.

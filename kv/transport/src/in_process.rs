@@ -1,4 +1,4 @@
-//! Shell: the transport between two hosts of one process.
+//! The transport between two hosts of one process.
 //!
 //! Called by the fabric; calls the peer's gate and copies. Never: goes around a grant, though it could.
 

@@ -1,4 +1,4 @@
-//! Shell: a list of pages as a stream of bytes on a socket, both ways.
+//! A list of pages as a stream of bytes on a socket, both ways.
 //!
 //! Called by the `tcp` session and by the serving side. Adjacent pages become one slice of a vectored call, so no byte
 //! is copied in this process. Never: keeps an address beyond one call.

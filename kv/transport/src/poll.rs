@@ -1,4 +1,4 @@
-//! Shell: waiting on sockets with a deadline, and waking a thread that does.
+//! Waiting on sockets with a deadline, and waking a thread that does.
 //!
 //! Called by sessions and by the serving side. Sockets are in non-blocking mode; a call is tried first and waits only when
 //! the kernel says so. Never: waits without a deadline or a kick that can end it.

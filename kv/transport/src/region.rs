@@ -1,4 +1,4 @@
-//! Shell: KV memory shared by an engine and the transports.
+//! KV memory shared by an engine and the transports.
 //!
 //! The block pool keeps accesses apart in normal operation, but memory safety does not depend on it: Rust code accesses
 //! the bytes only under the region's byte-range lock ([`RegionGuard`]).

@@ -1,4 +1,4 @@
-//! Shell: which transport a pair of hosts uses: each one both have is tried for a few megabytes, and the fastest stays.
+//! Which transport a pair of hosts uses: each one both have is tried for a few megabytes, and the fastest stays.
 //!
 //! Called by the fabric when it meets a peer. Never: measures TCP where memory can be shared, because sockets copy the same
 //! bytes twice. Bounds: [`PROBE_LIMIT`] for each transport.

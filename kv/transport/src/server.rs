@@ -1,4 +1,4 @@
-//! Shell: the serving side's sockets: accepts data connections and does what their requests may.
+//! The serving side's sockets: accepts data connections and does what their requests may.
 //!
 //! Owned by the fabric; calls the host's gate for every request. One thread accepts, one thread a connection serves; all
 //! sleep while nobody asks. Never: touches a byte before the gate said yes; answers a connection that has not shown a

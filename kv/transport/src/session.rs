@@ -1,4 +1,4 @@
-//! Shell: the connection to one peer over one transport, with the thread that moves its bytes.
+//! The connection to one peer over one transport, with the thread that moves its bytes.
 //!
 //! Called by the transfer agent; calls a transport's wire. One thread a session, asleep soon after there is nothing to do: a
 //! copy of megabytes must not hold a runtime's worker, and a blocking thread needs no runtime at all, so the data plane

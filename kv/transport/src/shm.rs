@@ -1,4 +1,4 @@
-//! Shell: the transport between processes of one machine: both map one memory, and this side copies.
+//! The transport between processes of one machine: both map one memory, and this side copies.
 //!
 //! Called by the fabric; calls the copy. A local socket carries the region's descriptor once (read-only unless the grant
 //! is to push), and before and after each batch one short message, so that the owner's gate decides, its grant counts a

@@ -1,4 +1,4 @@
-//! Shell: sockets of the data plane: options, connecting with a deadline, passing descriptors, who is at the other end.
+//! Sockets of the data plane: options, connecting with a deadline, passing descriptors, who is at the other end.
 //!
 //! Called by sessions and by the serving side.
 

@@ -1,4 +1,4 @@
-//! Shell: the transport over TCP, which always works.
+//! The transport over TCP, which always works.
 //!
 //! Called by the fabric; calls the stream. The connection is opened by the door token's holder and every request carries
 //! its grant's token. **Its bytes are not encrypted**: only tokens that came over the authenticated link open anything,

@@ -1,4 +1,4 @@
-//! Shell: one transfer, as its owner sees it: awaited, watched, cancelled.
+//! One transfer, as its owner sees it: awaited, watched, cancelled.
 //!
 //! Called by the transfer agent; written by the session's thread. It needs no particular runtime: wakers for `await`, a
 //! condition variable for threads. Never: resolves while anything may still touch the batch's pages.

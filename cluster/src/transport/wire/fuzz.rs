@@ -1,7 +1,7 @@
 //! Seeds for fuzz tests: fixed by default, random for as long as `STARLING_FUZZ_SECONDS` specifies.
 //!
 //! A failing run prints its seed; `STARLING_FUZZ_SEED` runs that one alone.
-//! Shell: only in tests, which draw their seeds and look at the clock.
+//! Only in tests, which draw their seeds and look at the clock.
 
 use std::time::Duration;
 use std::time::Instant;

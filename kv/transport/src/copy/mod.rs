@@ -1,4 +1,4 @@
-//! Shell: copies one page and hashes it on the way.
+//! Copies one page and hashes it on the way.
 //!
 //! Called by `mem` and `shm`. On x86-64 with AVX2 the source is read once: each 32 bytes go from their register both into
 //! the hash and to memory, past the cache (non-temporal stores), which spares the destination's lines from being read

@@ -1,4 +1,4 @@
-//! Shell: The copy against the plain way, at every border of its kernel.
+//! The copy against the plain way, at every border of its kernel.
 
 use proptest::prelude::*;
 

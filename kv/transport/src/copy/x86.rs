@@ -1,4 +1,4 @@
-//! Shell: the copy with AVX2 and non-temporal stores, and xxh3-64 over the registers that it passes.
+//! The copy with AVX2 and non-temporal stores, and xxh3-64 over the registers that it passes.
 //!
 //! Called by [`super::page`] alone. The hash is the long form of XXH3 (more than 240 bytes, seed 0) as its specification
 //! defines it: eight 64-bit lanes take one stripe of 64 bytes at a time; after sixteen stripes they are scrambled.

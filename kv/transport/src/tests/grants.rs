@@ -1,4 +1,4 @@
-//! Shell: Grants against a model, and what one batch may be.
+//! Grants against a model, and what one batch may be.
 
 use std::sync::Arc;
 use std::time::Duration;

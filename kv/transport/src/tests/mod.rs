@@ -1,4 +1,4 @@
-//! Shell: Every transport through one suite: with a peer in this process for `mem`, in another one for the rest.
+//! Every transport through one suite: with a peer in this process for `mem`, in another one for the rest.
 
 mod grants;
 mod memory;

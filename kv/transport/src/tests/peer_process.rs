@@ -1,4 +1,4 @@
-//! Shell: A peer in another process: the test binary runs itself, and both talk over pipes.
+//! A peer in another process: the test binary runs itself, and both talk over pipes.
 
 use std::io::BufRead;
 use std::io::BufReader;

@@ -1,4 +1,4 @@
-//! Shell: The wire's bytes: what is written is read back, and no bytes make the reader fall.
+//! The wire's bytes: what is written is read back, and no bytes make the reader fall.
 
 use proptest::prelude::*;
 

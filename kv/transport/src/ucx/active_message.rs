@@ -1,4 +1,4 @@
-//! Shell: pages as messages, between processes of one machine: the owner of the bytes sends, the other side puts them in
+//! Pages as messages, between processes of one machine: the owner of the bytes sends, the other side puts them in
 //! place and hashes them on the way.
 //!
 //! Called by both sides of a connection. Where a lane has no hardware behind it, UCX makes messages of a one-sided operation

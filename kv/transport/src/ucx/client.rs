@@ -1,4 +1,4 @@
-//! Shell: a session's side of UCX: the link to the owner, and batches that this side moves by itself: it asks the owner's
+//! A session's side of UCX: the link to the owner, and batches that this side moves by itself: it asks the owner's
 //! gate, reads or writes the pages, and says when it is done. Batches of messages are [`super::two_sided`]'s.
 //!
 //! Called by the session's thread, on which its worker lives. After an error everything that could still touch the pages

@@ -1,4 +1,4 @@
-//! Shell: the transport over UCX, through whatever lane it finds between the two (RDMA, shared memory, CUDA, TCP): this side
+//! The transport over UCX, through whatever lane it finds between the two (RDMA, shared memory, CUDA, TCP): this side
 //! reads or writes the peer's memory with one-sided operations, or, on one machine, pages travel as messages.
 //!
 //! Called by the fabric; calls `ucx-sys`. As with `shm`, a control connection carries a short message before and after

@@ -1,4 +1,4 @@
-//! Shell: how a thread drives its worker: it spins for a moment after each event, then sleeps until the next.
+//! How a thread drives its worker: it spins for a moment after each event, then sleeps until the next.
 //!
 //! Called by the serving side's threads and by sessions. A peer answers within a microsecond while both spin, and an idle worker
 //! costs nothing.

@@ -1,4 +1,4 @@
-//! Shell: the serving side: a worker for each peer's connection, driven by the thread that serves the connection.
+//! The serving side: a worker for each peer's connection, driven by the thread that serves the connection.
 //!
 //! Called by the serving side's threads. A peer has a worker of its own because UCX keeps what it owes to a dead peer for
 //! ever: it would spin and grow. Here all of that, and whatever the peer's last writes still wanted, goes with the

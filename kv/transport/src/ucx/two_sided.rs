@@ -1,4 +1,4 @@
-//! Shell: a session's side of a batch whose pages travel as messages: what is asked and answered on the control connection,
+//! A session's side of a batch whose pages travel as messages: what is asked and answered on the control connection,
 //! and the messages meanwhile.
 //!
 //! Called by the wire, on its thread. The owner of the region says yes, then pages travel, then the owner says how it ended:
