@@ -10,7 +10,9 @@ from harness import Cluster, random_prompt, serving_parser
 
 def serve_once(cluster, prompt):
     """Starts a node, warms it up, completes the prompt and shuts the node down gracefully."""
-    cluster.add_worker("w0", "--kv-cache-memory-mib", 128, "--kv-disk-dir", cluster.directory / "kv", "--kv-disk-size", "4GiB")
+    cluster.add_worker(
+        "w0", "--kv-cache-memory-mib", 128, "--kv-disk-dir", cluster.directory / "kv", "--kv-disk-size", "4GiB"
+    )
     cluster.wait_ready(1)
     for seed in (1, 2):
         cluster.complete(random_prompt(20, seed), 4)

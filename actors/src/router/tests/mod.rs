@@ -1,3 +1,5 @@
+//! Tests of the router shard actor.
+
 mod circuit_breaker;
 mod load_balance;
 mod multi_gateway;

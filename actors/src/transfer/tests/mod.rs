@@ -1,3 +1,5 @@
+//! Tests of the KV transfer agent.
+
 mod lease_failures;
 
 use super::agent::message::AgentMsg;

@@ -1,3 +1,5 @@
+//! Tests of the supervision tree.
+
 mod supervision;
 
 use std::collections::HashSet;

@@ -143,7 +143,7 @@ fn token_ids_are_those_of_llama_cpp_from_a_folder_and_from_a_gguf_file() {
     }
 }
 
-/// One line of `greedy.jsonl`, which `bench/reference.py golden` made: llama.cpp on the publisher's weights widened to f32,
+/// One line of `greedy.jsonl`, which `bench/run.py golden-outputs generate` made: llama.cpp on the publisher's weights widened to f32,
 /// with f32 keys and values and without flash attention, so that no activation is rounded. It chose no end tokens.
 #[derive(Deserialize)]
 struct Greedy {
