@@ -38,8 +38,8 @@ fn offer(mesh: &Mesh, digest: BlobDigest) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_blob_is_fetched_once_checked_kept_and_served_on_by_whoever_has_it() {
     let (key, folder) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
-    let a = start(&key, "ba", folder.path(), &[]).await;
-    let b = start(&key, "bb", folder.path(), &[a.address()]).await;
+    let a = start(&key, "blob-a", folder.path(), &[]).await;
+    let b = start(&key, "blob-b", folder.path(), &[a.address()]).await;
     let bytes: Vec<u8> = (0..3_000_000_u32).map(|at| (at % 251) as u8).collect();
     let digest = a.blobs().put(bytes.clone()).unwrap();
     offer(&a, digest);
@@ -57,10 +57,10 @@ async fn a_blob_is_fetched_once_checked_kept_and_served_on_by_whoever_has_it() {
     assert!(b.blobs().shelf.inner.flights.lock().unwrap().is_empty(), "nothing is left of the fetch");
 
     // The source has gone; whoever fetched it serves it, though no record names it.
-    let c = start(&key, "bc", folder.path(), &[b.address()]).await;
+    let c = start(&key, "blob-c", folder.path(), &[b.address()]).await;
     a.leave().await;
     let only_b = |snapshot: &crate::record::Snapshot| {
-        snapshot.node(&NodeId::new("ba").unwrap()).is_none() && snapshot.nodes.len() == 2
+        snapshot.node(&NodeId::new("blob-a").unwrap()).is_none() && snapshot.nodes.len() == 2
     };
     sees(&c, "that a has left", only_b).await;
     assert!(c.blobs().get(digest, WAIT).await.unwrap() == bytes);
