@@ -25,12 +25,9 @@ use starling_ids::NodeId;
 use starling_protocol::decision::Receipt;
 use starling_protocol::disagg::Role;
 use starling_protocol::endpoints::OP_CACHES;
-use starling_protocol::endpoints::OP_DRAIN;
-use starling_protocol::endpoints::OP_FAULT;
 use starling_protocol::endpoints::OP_NEWEST;
 use starling_protocol::endpoints::OP_PLAN;
 use starling_protocol::endpoints::OP_RECEIPTS;
-use starling_protocol::endpoints::OP_ROLE;
 
 use super::op;
 use super::responses::ActorRow;
@@ -45,6 +42,9 @@ use super::responses::actor_rows;
 use super::responses::instance_rows;
 use super::responses::node_rows;
 use super::responses::request_row;
+use starling_actors::worker::commands;
+use starling_actors::worker::commands::WorkerCommand;
+use starling_ids::WorkerId;
 
 const MEMBERS_AT_ONCE: usize = 16;
 const MEMBER_ANSWERS_WITHIN: Duration = Duration::from_secs(2);
@@ -195,35 +195,32 @@ async fn gather<T: DeserializeOwned>(
 
 /// Hands a change of role to the worker's node.
 async fn set_role(mesh: &Mesh, body: &[u8]) -> Result<Bytes, Fault> {
-    let before: Role = tell_worker::<Role, _>(mesh, OP_ROLE, body).await?;
+    let before: Role = tell_worker(commands::set_role(mesh), body).await?;
     encode(&before)
 }
 
 /// Hands a drain to the worker's node.
 async fn set_drain(mesh: &Mesh, body: &[u8]) -> Result<Bytes, Fault> {
-    let in_flight: u64 = tell_worker::<(), _>(mesh, OP_DRAIN, body).await?;
+    let in_flight: u64 = tell_worker(commands::drain(mesh), body).await?;
     encode(&in_flight)
 }
 
 /// Hands a fault on command to the worker's node.
 async fn set_fault(mesh: &Mesh, body: &[u8]) -> Result<Bytes, Fault> {
-    let before: EngineFault = tell_worker::<EngineFault, _>(mesh, OP_FAULT, body).await?;
+    let before: EngineFault = tell_worker(commands::inject_fault(mesh), body).await?;
     encode(&before)
 }
 
 /// Hands `(worker as NODE/INDEX, something)` to that worker's node as `(index, something)`; its answer.
-async fn tell_worker<T, A>(mesh: &Mesh, op: &str, body: &[u8]) -> Result<A, Fault>
+async fn tell_worker<T, A>(command: WorkerCommand<T, A>, body: &[u8]) -> Result<A, Fault>
 where
     T: Serialize + DeserializeOwned,
-    A: DeserializeOwned,
+    A: DeserializeOwned + Send + 'static,
 {
     let invalid = |reason: String| Fault::new(FaultKind::Invalid, reason);
     let (worker, what): (String, T) = rmp_serde::from_slice(body).map_err(|error| invalid(error.to_string()))?;
     let parts = worker.rsplit_once('/').and_then(|(node, index)| Some((NodeId::new(node).ok()?, index.parse().ok()?)));
     let form = || invalid(format!("`{worker}` is no worker; write NODE/INDEX, for example host-a/0"));
     let (node, index): (NodeId, u16) = parts.ok_or_else(form)?;
-    let asked =
-        rmp_serde::to_vec(&(index, what)).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))?;
-    let answer = mesh.call(&node, op, asked.into(), MEMBER_ANSWERS_WITHIN).await?;
-    rmp_serde::from_slice(&answer).map_err(|error| invalid(error.to_string()))
+    commands::send(command, &WorkerId { node, index }, what, MEMBER_ANSWERS_WITHIN).await
 }

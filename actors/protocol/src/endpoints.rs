@@ -20,6 +20,12 @@ pub fn worker_kv(index: u16) -> EndpointName {
     valid(&format!("starling/worker-{index}/kv"))
 }
 
+/// Receives a control command for the workers of a node. Panics unless `command` is a valid name segment.
+#[must_use]
+pub fn worker_command(command: &'static str) -> EndpointName {
+    valid(&format!("starling/workers/{command}"))
+}
+
 /// Where a router shard is asked.
 #[must_use]
 pub fn router_route() -> EndpointName {
@@ -64,17 +70,6 @@ pub const OP_PLAN: &str = "planner/plan";
 
 /// The operation of a worker node that tells the caches of its workers: takes nothing, answers `Vec<CacheRow>`.
 pub const OP_CACHES: &str = "worker/caches";
-
-/// The operation of a worker node that gives one of its workers another role: takes (index, role), answers the role before.
-pub const OP_ROLE: &str = "worker/role";
-
-/// The operation of a worker node that drains one of its workers: takes (index, nothing), answers how many requests it has in
-/// flight.
-pub const OP_DRAIN: &str = "worker/drain";
-
-/// The operation of a worker node that puts a fault into one of its simulated engines: takes (index, `Fault`), answers the one
-/// before.
-pub const OP_FAULT: &str = "worker/fault";
 
 #[cfg(test)]
 mod tests {

@@ -28,6 +28,7 @@ use starling_protocol::endpoints;
 use starling_router::catalog::Catalog;
 use starling_router::catalog::CatalogWorker;
 use starling_sdk::Endpoint;
+use crate::worker::commands;
 
 /// Longest wait for one answer.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
@@ -123,27 +124,16 @@ fn stands_alone(snapshot: &Snapshot, worker: &WorkerId) -> bool {
 
 /// Gives a worker a role.
 pub(super) async fn set_role(mesh: &Mesh, worker: &WorkerId, role: Role) -> Result<(), String> {
-    let _before: Role = tell(mesh, endpoints::OP_ROLE, worker, role).await?;
+    commands::send(commands::set_role(mesh), worker, role, ANSWER_MAX).await.map_err(|fault| fault.to_string())?;
     Ok(())
 }
 
 /// Drains a worker; the requests that it has still.
 pub(super) async fn drain(mesh: &Mesh, worker: &WorkerId) -> Result<u64, String> {
-    tell(mesh, endpoints::OP_DRAIN, worker, ()).await
+    commands::send(commands::drain(mesh), worker, (), ANSWER_MAX).await.map_err(|fault| fault.to_string())
 }
 
 /// Whether a worker that is being drained has nothing to do any more, or is gone.
 pub(super) async fn is_empty(mesh: &Mesh, worker: &WorkerId) -> bool {
     mesh.snapshot().node(&worker.node).is_none() || drain(mesh, worker).await == Ok(0)
-}
-
-async fn tell<T: Serialize, A: serde::de::DeserializeOwned>(
-    mesh: &Mesh,
-    op: &str,
-    worker: &WorkerId,
-    what: T,
-) -> Result<A, String> {
-    let body = rmp_serde::to_vec(&(worker.index, what)).map_err(|error| error.to_string())?;
-    let answer = mesh.call(&worker.node, op, body.into(), ANSWER_MAX).await.map_err(|fault| fault.to_string())?;
-    rmp_serde::from_slice(&answer).map_err(|error| error.to_string())
 }

@@ -9,31 +9,33 @@ use serde::de::DeserializeOwned;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::Fault;
 use starling_cluster::transport::stream::FaultKind;
-use starling_engine::simulated::faults::Fault as EngineFault;
 use starling_ids::NodeId;
 use starling_protocol::endpoints;
 
 use super::context::WorkerShared;
+use super::commands;
+use super::commands::WorkerCommand;
 
 /// Registers the control operations for this node's workers.
 pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerShared>]) {
-    serve(mesh, endpoints::OP_CACHES, workers, |workers, _| {
-        Ok(workers.iter().flat_map(|worker| worker.caches()).collect::<Vec<_>>())
-    });
-    serve(mesh, endpoints::OP_ROLE, workers, |workers, body| {
-        let (worker, role) = decode(workers, body)?;
+    let all = workers.to_vec();
+    let caches = move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
+        let rows: Vec<_> = all.iter().flat_map(|worker| worker.caches()).collect();
+        let response = rmp_serde::to_vec(&rows).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()));
+        Box::pin(std::future::ready(response.map(Bytes::from)))
+    };
+    mesh.serve_op(endpoints::OP_CACHES, Arc::new(caches));
+    serve(&commands::set_role(mesh), workers, |worker, role| {
         let previous = worker.duty();
         worker.set_duty(role);
         Ok(previous)
     });
-    serve(mesh, endpoints::OP_DRAIN, workers, |workers, body| {
-        let (worker, ()) = decode(workers, body)?;
+    serve(&commands::drain(mesh), workers, |worker, ()| {
         worker.drain();
         Ok(worker.requests())
     });
-    serve(mesh, endpoints::OP_FAULT, workers, |workers, body| {
+    serve(&commands::inject_fault(mesh), workers, |worker, fault| {
         let invalid = |text: String| Fault::new(FaultKind::Invalid, text);
-        let (worker, fault) = decode::<EngineFault>(workers, body)?;
         let name = fault.to_string();
         let fault = fault.checked().ok_or_else(|| invalid(format!("{name} is no fault")))?;
         let real = || invalid(format!("{} has a real engine; only simulated ones fail on command", worker.id()));
@@ -41,27 +43,15 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerShared>]) {
     });
 }
 
-fn serve<T: Serialize>(
-    mesh: &Mesh,
-    op: &'static str,
-    workers: &[Arc<WorkerShared>],
-    handler: impl Fn(&[Arc<WorkerShared>], &[u8]) -> Result<T, Fault> + Send + Sync + 'static,
-) {
+fn serve<Arg, Resp>(command: &WorkerCommand<Arg, Resp>, workers: &[Arc<WorkerShared>], handler: fn(&WorkerShared, Arg) -> Result<Resp, Fault>)
+where
+    Arg: Serialize + DeserializeOwned + Send + 'static,
+    Resp: Serialize + DeserializeOwned + Send + 'static,
+{
     let workers = workers.to_vec();
-    let respond = move |_from: NodeId, body: Bytes| -> BoxFuture<'static, Result<Bytes, Fault>> {
-        let response = handler(&workers, &body).and_then(|response| {
-            rmp_serde::to_vec(&response).map_err(|error| Fault::new(FaultKind::Internal, error.to_string()))
-        });
-        Box::pin(std::future::ready(response.map(Bytes::from)))
-    };
-    mesh.serve_op(op, Arc::new(respond));
-}
-
-/// Decodes a `(worker index, argument)` request and looks up the worker.
-fn decode<'a, T: DeserializeOwned>(workers: &'a [Arc<WorkerShared>], body: &[u8]) -> Result<(&'a WorkerShared, T), Fault> {
-    let (index, argument): (u16, T) =
-        rmp_serde::from_slice(body).map_err(|error| Fault::new(FaultKind::Invalid, error.to_string()))?;
-    let worker = workers.iter().find(|worker| worker.id().index == index);
-    let worker = worker.ok_or_else(|| Fault::new(FaultKind::NotFound, format!("no worker {index} here")))?;
-    Ok((worker, argument))
+    command.serve_unlisted(move |(index, argument)| {
+        let worker = workers.iter().find(|worker| worker.id().index == index);
+        let worker = worker.ok_or_else(|| Fault::new(FaultKind::NotFound, format!("no worker {index} here")));
+        std::future::ready(worker.and_then(|worker| handler(worker, argument)))
+    });
 }

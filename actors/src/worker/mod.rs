@@ -11,6 +11,7 @@
 mod errors;
 pub mod context;
 pub(crate) mod admin;
+pub mod commands;
 pub mod config;
 mod disagg;
 mod migration;

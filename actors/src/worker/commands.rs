@@ -1,0 +1,50 @@
+//! Typed endpoints through which the planner and the admin API control a single worker.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use starling_cluster::mesh::Mesh;
+use starling_cluster::transport::stream::Fault;
+use starling_ids::WorkerId;
+use starling_protocol::disagg::Role;
+use starling_protocol::endpoints;
+use starling_sdk::Endpoint;
+use starling_engine::simulated::faults::Fault as EngineFault;
+use starling_cluster::transport::stream::FaultKind;
+use starling_sdk::CallError;
+use starling_sdk::DirectoryFault;
+
+/// An endpoint of a worker node. Its requests are `(worker index, argument)`.
+pub type WorkerCommand<Arg, Resp> = Endpoint<(u16, Arg), Resp>;
+
+/// Changes a worker's role. Responds with the previous role.
+#[must_use]
+pub fn set_role(mesh: &Mesh) -> WorkerCommand<Role, Role> {
+    Endpoint::new(mesh, endpoints::worker_command("set_role"))
+}
+
+/// Drains a worker. Responds with its number of in-flight requests.
+#[must_use]
+pub fn drain(mesh: &Mesh) -> WorkerCommand<(), u64> {
+    Endpoint::new(mesh, endpoints::worker_command("drain"))
+}
+
+/// Injects a fault into a simulated engine. Responds with the previous fault.
+#[must_use]
+pub fn inject_fault(mesh: &Mesh) -> WorkerCommand<EngineFault, EngineFault> {
+    Endpoint::new(mesh, endpoints::worker_command("inject_fault"))
+}
+
+/// Sends `command` to `worker` once and waits up to `timeout` for the response.
+pub async fn send<Arg, Resp>(command: WorkerCommand<Arg, Resp>, worker: &WorkerId, argument: Arg, timeout: Duration) -> Result<Resp, Fault>
+where
+    Arg: Serialize,
+    Resp: DeserializeOwned + Send + 'static,
+{
+    let client = command.client().on_node(&worker.node).deadline(timeout);
+    client.unary(&(worker.index, argument)).await.map_err(|error| match error {
+        CallError::Directory(DirectoryFault::Down(node)) => Fault::new(FaultKind::NotFound, format!("node {node} is not a member")),
+        error => error.into(),
+    })
+}
